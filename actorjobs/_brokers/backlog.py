@@ -24,7 +24,8 @@ async def fetch_backlog(store: Store, broker: Notifier, declared: Iterable[str] 
     """
     backlog = await store.queues.backlog()
     queues = dict(backlog.queues)
-    for name, unrecorded in (await _count_unrecorded(broker, queues, declared)).items():
+    estimates = await _count_unrecorded(broker, queues, declared)
+    for name, unrecorded in estimates.items():
         counts = queues.get(name, QueueCounts())
         queues[name] = replace(counts, unrecorded=unrecorded)
     return replace(backlog, queues=dict(sorted(queues.items())))
@@ -33,7 +34,8 @@ async def fetch_backlog(store: Store, broker: Notifier, declared: Iterable[str] 
 async def list_queues(store: Store, broker: Notifier, declared: Iterable[str] = ()) -> Sequence[QueueInfo]:
     """List the queues by name, each with an estimate of its unrecorded jobs."""
     queues = {queue.name: queue for queue in await store.queues.list()}
-    for name, unrecorded in (await _count_unrecorded(broker, queues, declared)).items():
+    estimates = await _count_unrecorded(broker, queues, declared)
+    for name, unrecorded in estimates.items():
         queue = queues.get(name, QueueInfo(name=name))
         queues[name] = replace(queue, unrecorded=unrecorded)
     return [queues[name] for name in sorted(queues)]
@@ -41,8 +43,10 @@ async def list_queues(store: Store, broker: Notifier, declared: Iterable[str] = 
 
 async def _count_unrecorded(broker: Notifier, stored: Mapping[str, Counts], declared: Iterable[str]) -> dict[str, int]:
     unrecorded: dict[str, int] = {}
-    for name, depth in (await broker.depths({*stored, *declared})).items():
+    depths = await broker.depths({*stored, *declared})
+    for name, depth in depths.items():
         counts = stored.get(name, QueueCounts())
-        if count := depth.count_unrecorded(ready=counts.ready, running=counts.running):
+        count = depth.count_unrecorded(ready=counts.ready, running=counts.running)
+        if count:
             unrecorded[name] = count
     return unrecorded

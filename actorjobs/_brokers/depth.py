@@ -21,5 +21,7 @@ class BrokerDepth:
             The number of messages that those runs do not account for. It includes stale
             notifications, such as those of canceled runs.
         """
-        # Without consumers, the messages of the running runs have been requeued.
-        return max(self.messages - ready - (0 if self.consumers else running), 0)
+        notifications = ready
+        if not self.consumers:  # The messages of the running runs have been requeued.
+            notifications += running
+        return max(self.messages - notifications, 0)

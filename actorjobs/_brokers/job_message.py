@@ -81,7 +81,8 @@ class JobMessage:
         if envelope.unique is not None and envelope.unique.get("on_conflict") in ("raise", "replace"):
             raise StoreRequired(needs_database(f'Unique(on_conflict="{envelope.unique["on_conflict"]}")'))
         options = {name: getattr(envelope, name) for name in _OPTION_FIELDS & envelope.model_fields_set}
-        if relation := tracestate.read_member(envelope.tracestate).relation:
+        relation = tracestate.read_member(envelope.tracestate).relation
+        if relation:
             options["trace"] = relation
         headers: dict[str, object] = {
             "actorjobs-job": envelope.job,
@@ -112,9 +113,9 @@ class JobMessage:
     @property
     def is_deduplicated(self) -> bool:
         """Whether a second delivery of this message resolves to the same run."""
-        return (
-            bool(self.message_id) or "actorjobs-run-id" in self.headers or "actorjobs-idempotency-key" in self.headers
-        )
+        if self.message_id:
+            return True
+        return "actorjobs-run-id" in self.headers or "actorjobs-idempotency-key" in self.headers
 
     @property
     def is_from_producer(self) -> bool:
@@ -136,11 +137,10 @@ class JobMessage:
                 )
         # RabbitMQ 3.10 packs the application properties of an AMQP 1.0 message into one header.
         packed = self.headers.get("x-amqp-1.0-app-properties")
-        if (
-            isinstance(packed, bytes | bytearray)
-            and _PACKED_HEADERS.search(packed)
-            and not any(name == "tenant" or _PACKED_HEADERS.match(name.encode()) for name in self.headers)
-        ):
+        if not isinstance(packed, bytes | bytearray) or not _PACKED_HEADERS.search(packed):
+            return
+        is_also_unpacked = any(name == "tenant" or _PACKED_HEADERS.match(name.encode()) for name in self.headers)
+        if not is_also_unpacked:
             raise InvalidOption(
                 "Expected RabbitMQ to convert the AMQP 1.0 application properties to headers, got them encoded. "
                 "Upgrade to RabbitMQ 4, or omit them and name the job with the routing key of a bound exchange."
@@ -152,11 +152,16 @@ class JobMessage:
         Raises:
             InvalidOption: Nothing in the message names a job.
         """
-        if (job := self.read_text("actorjobs-job")) is not None:
+        job = self.read_text("actorjobs-job")
+        if job is not None:
             return job
-        for key in (self.type, self.routing_key):
-            if key and not self.is_from_producer and (job := find_recipient(key)):
-                return job
+        if not self.is_from_producer:
+            for key in (self.type, self.routing_key):
+                if not key:
+                    continue
+                job = find_recipient(key)
+                if job:
+                    return job
         # Only `type` may be unknown. Under a wide binding, a routing key would create a run that waits forever.
         if self.type:
             return self.type
@@ -191,12 +196,13 @@ class JobMessage:
         text = self.read_text(OPTIONS_HEADER)
         if text is None:
             return None
-        options = codec.parse(text, what=f"the {OPTIONS_HEADER} header", error=InvalidOption)
-        if not isinstance(options, dict) or cast("dict[str, Any]", options).keys() - _OPTION_FIELDS - {"trace"}:
-            raise InvalidOption(
-                f"The {OPTIONS_HEADER} header has an unsupported option. Upgrade workers before producers."
-            )
-        return cast("dict[str, Any]", options)
+        parsed = codec.parse(text, what=f"the {OPTIONS_HEADER} header", error=InvalidOption)
+        if isinstance(parsed, dict):
+            options = cast("dict[str, Any]", parsed)
+            unsupported = options.keys() - _OPTION_FIELDS - {"trace"}
+            if not unsupported:
+                return options
+        raise InvalidOption(f"The {OPTIONS_HEADER} header has an unsupported option. Upgrade workers before producers.")
 
     def _read(self, name: str, types: tuple[Any, ...], convert: Callable[[Any], T], expected: str) -> T | None:
         value = self.headers.get(name)

@@ -1,10 +1,16 @@
 """Notify workers that a queue has work.
 
-Notifications can be lost, and none is sent when a delay elapses, so workers also poll
-their queues with one statement per second. On PostgreSQL, most idle workers (the
-followers) skip these polls. A few leaders poll on their behalf and notify them.
+A pool with free slots blocks in `Notifier.wait`, and claims from the store when it wakes.
+Three things wake it: a commit in this process (`notify`), a notification from another
+process (`_on_notification`), and a poll that finds a run due soon (`record_poll`).
 
-A notification is either a broadcast to all workers or targeted at a few workers by ID.
+No run depends on a notification. Notifications can be lost, and the database sends none
+when a delay elapses, so workers also poll their queues with one statement per second.
+
+On PostgreSQL, most idle workers (the *followers*) skip these polls. A few *leaders* poll
+on their behalf and notify them. A *targeted* notification wakes a few workers by ID, so
+that one run does not wake them all. A *broadcast* wakes all workers of a queue, and makes
+the followers poll for themselves for a few seconds.
 """
 
 from __future__ import annotations
@@ -41,6 +47,7 @@ AWAKE_SECONDS = 3.0
 Leaders repeat the broadcast before this time elapses.
 """
 REPEAT_SECONDS = 1.5
+"""The time after which a leader repeats a broadcast."""
 CLAIM_GRACE_SECONDS = 0.05
 """The head start that the worker notified by a dispatch gets to claim the due run."""
 DUE_TOLERANCE_SECONDS = 0.25
@@ -196,11 +203,9 @@ class Notifier:
     def health(self) -> Mapping[str, str]:
         """The current error of each unhealthy component. Empty if all are healthy."""
         error = self._listener_error()
-        return (
-            {}
-            if error is None
-            else {"notifications": f"Notifications are unavailable, falling back to polling: {error}"}
-        )
+        if error is None:
+            return {}
+        return {"notifications": f"Notifications are unavailable, falling back to polling: {error}"}
 
     @property
     def local_errors(self) -> Mapping[str, str]:
@@ -260,25 +265,35 @@ class Notifier:
         await self._listening.aclose()
 
     def _on_notification(self, notification: Notification) -> None:
-        queue, targets = notification
-        if queue and not targets:
-            self._broadcast_at[queue] = self._clock.monotonic()
+        if notification.workers:
+            self._on_targeted(notification.queue, notification.workers)
+        else:
+            self._on_broadcast(notification.queue)
+
+    def _on_broadcast(self, queue: str | None) -> None:
+        now = self._clock.monotonic()
+        if queue:
+            self._broadcast_at[queue] = now
+            if queue not in self._woken:
+                return
+        self._awake_until = now + AWAKE_SECONDS
+        if self._skipped_poll_at > self._polled_at:
+            self.listener.poll_now()
+        self.wake(queue)
+
+    def _on_targeted(self, queue: str | None, workers: Sequence[str]) -> None:
         if queue and queue not in self._woken:
             return
-        if not targets:
-            self._awake_until = self._clock.monotonic() + AWAKE_SECONDS
-            if self._skipped_poll_at > self._polled_at:
-                self.listener.poll_now()
-        elif (owner := self.listener.owner()) not in targets:
+        owner = self.listener.owner()
+        if owner not in workers:
             return
-        elif queue and owner in targets[:-1] and not (self.listener.has_free_slot(queue) or self.is_overdue(queue)):
+        is_primary = owner in workers[:-1]  # The last recipient is only a fallback.
+        if queue and is_primary and not self.listener.has_free_slot(queue) and not self.is_overdue(queue):
             self._store.notify(queue)  # Another worker may have a free slot.
-        for name, woken in self._woken.items():
-            if queue in (None, name):
-                woken.set()
+        self.wake(queue)
 
     def notify(self, queue: str, attempts: Sequence[NextAttempt], delay: float = 0.0) -> None:
-        """Notify workers of new runs, without blocking or raising.
+        """Notify workers of new runs or retries, without blocking or raising.
 
         Call this after the runs have been committed.
 
@@ -314,7 +329,9 @@ class Notifier:
         store = self._store
         # Notifications are not delivered during a transaction.
         is_notified = store.has_notifications and store.is_idle and self._listener_error() is None
-        if not is_notified or now < self._awake_until or now - self._polled_at > FOLLOWER_POLL_INTERVAL:
+        is_awake = now < self._awake_until
+        is_poll_due = now - self._polled_at > FOLLOWER_POLL_INTERVAL
+        if not is_notified or is_awake or is_poll_due:
             return False
         self._skipped_poll_at = now
         return True
@@ -334,12 +351,16 @@ class Notifier:
         now = self._clock.monotonic()
         self._last_poll = result
         self._polled_at = now
-        if for_all and previous is not None and (previous.queues, previous.limits) != (result.queues, result.limits):
-            self._store.notify("")
+        if for_all and previous is not None:
+            has_new_settings = previous.queues != result.queues or previous.limits != result.limits
+            if has_new_settings:
+                self._store.notify("")
         for queue, seconds in result.due.items():
-            if seconds >= SOON_SECONDS or (queue in result.queues and result.queues[queue].is_paused):
+            is_paused = queue in result.queues and result.queues[queue].is_paused
+            if seconds >= SOON_SECONDS or is_paused:
                 continue
-            if for_all and not -CLAIM_GRACE_SECONDS < seconds < 0:
+            is_in_grace_period = -CLAIM_GRACE_SECONDS < seconds < 0
+            if for_all and not is_in_grace_period:
                 self._notify_followers(queue, seconds, now)
             if queue in self._woken:
                 self._awake_until = now + AWAKE_SECONDS
@@ -354,12 +375,17 @@ class Notifier:
         run is due, and a poll follows shortly after. If that poll finds the run
         unclaimed or another run almost due, the leader broadcasts.
         """
-        if seconds > 0 and abs(now + seconds - self._targeted_at[queue]) < DUE_TOLERANCE_SECONDS:
-            return
-        if seconds > 0 and now - max(self._targeted_at[queue], self._broadcast_at[queue]) > AWAKE_SECONDS:
-            self._targeted_at[queue] = now + seconds
-            self._clock.call_later(seconds + DUE_MARGIN_SECONDS, partial(self._notify_targeted, queue))
-        elif now - self._broadcast_at[queue] > REPEAT_SECONDS:
+        if seconds > 0:
+            due_at = now + seconds
+            is_already_targeted = abs(due_at - self._targeted_at[queue]) < DUE_TOLERANCE_SECONDS
+            if is_already_targeted:
+                return
+            quiet_seconds = now - max(self._targeted_at[queue], self._broadcast_at[queue])
+            if quiet_seconds > AWAKE_SECONDS:
+                self._targeted_at[queue] = due_at
+                self._clock.call_later(seconds + DUE_MARGIN_SECONDS, partial(self._notify_targeted, queue))
+                return
+        if now - self._broadcast_at[queue] > REPEAT_SECONDS:
             self._store.notify(queue)
 
     def _notify_targeted(self, queue: str) -> None:
@@ -389,7 +415,10 @@ class Notifier:
             `False` only if the last poll ruled this out.
         """
         poll = self._last_poll
-        return poll is None or queue in poll.limited or (unpartitioned and poll.due.get(queue, 1.0) <= 0)
+        if poll is None or queue in poll.limited:
+            return True
+        has_due_run = poll.due.get(queue, math.inf) <= 0
+        return unpartitioned and has_due_run
 
     def has_recent_poll(self, queue: str) -> bool:
         """Check whether a claim that found no runs can skip querying the next due time.
@@ -403,8 +432,11 @@ class Notifier:
         Returns:
             `True` if the last poll is recent and found no run that is due soon.
         """
-        is_recent = self._clock.monotonic() - max(self._polled_at, self._skipped_poll_at) < RECENT_POLL_SECONDS
-        return is_recent and self._last_poll is not None and self._last_poll.due.get(queue, math.inf) >= SOON_SECONDS
+        if self._last_poll is None:
+            return False
+        age = self._clock.monotonic() - max(self._polled_at, self._skipped_poll_at)
+        due_in = self._last_poll.due.get(queue, math.inf)
+        return age < RECENT_POLL_SECONDS and due_in >= SOON_SECONDS
 
     async def wait(self, queue: str, timeout: float | None, *, is_drained: bool) -> None:
         """Wait for a notification, the timeout, or the next poll.
@@ -417,9 +449,10 @@ class Notifier:
             is_drained: Whether the pool's last claim left no run that can start.
         """
         interval = IDLE_POLL_INTERVAL if self.has_recent_poll(queue) else self._poll_seconds
-        poll = interval * self._random.uniform(0.8, 1.2)
+        seconds = interval * self._random.uniform(0.8, 1.2)
+        if timeout is not None:
+            seconds = min(seconds, timeout + DUE_MARGIN_SECONDS)
         woken = self._woken[queue]
-        seconds = poll if timeout is None else min(timeout + DUE_MARGIN_SECONDS, poll)
         timer = self._clock.call_later(seconds, woken.set)
         try:
             await woken.wait()

@@ -17,7 +17,8 @@ Acknowledging a job message:
     invalid, before its copy in the rejected-messages queue is confirmed. It is then
     acknowledged immediately, with one exception. If the new run is due and the message
     has an ID that makes a redelivery harmless, the message becomes the run's
-    notification. See `QueueConsumer._process_job`.
+    notification, and is acknowledged as above. An invalid message that cannot be copied
+    gets `basic.reject` instead. See `QueueConsumer._process_job` and `intake.py`.
 
 The return of a retry:
     A failed attempt never nacks or requeues a message.

@@ -2,7 +2,8 @@
 
 RabbitMQ dead-letters whatever a policy drops from a work queue, so notifications can
 end up among the rejected messages. AMQP cannot browse a queue. A scan therefore takes
-each message, and returns those that it must keep.
+each message, and requeues those that it must keep by closing its channel. Only
+notifications are ever removed.
 """
 
 from __future__ import annotations
@@ -45,8 +46,10 @@ async def scan_rejected(
     async with _scan(connection, topology.rejected) as messages:
         async for message in messages:
             is_notification = parse_notification("", message) is not None
-            if cause := _find_cause(message, topology, is_notification=is_notification):
-                on_policy(*cause)
+            policy = _find_cause(message, topology, is_notification=is_notification)
+            if policy is not None:
+                queue, cause = policy
+                on_policy(queue, cause)
             if is_notification:
                 found += 1
                 if remove:
@@ -76,7 +79,8 @@ async def remove_notifications(connection: Connection, name: str) -> int:
 
 async def is_full(connection: Connection, topology: Topology, queue: str) -> bool:
     """Probe an unconsumed work queue with a notification, then remove one if permitted."""
-    if not await publish_confirmed(connection, topology, Notification(NextAttempt(queue, "", "", 0), runs=0)):
+    probe = Notification(NextAttempt(queue, "", "", 0), runs=0)
+    if not await publish_confirmed(connection, topology, probe):
         return True
     async with _scan(connection, topology.work_queue(queue)) as messages:
         async for message in messages:
@@ -133,7 +137,9 @@ def _find_cause(message: DeliveredMessage, topology: Topology, *, is_notificatio
         case {"x-death": [{"time": datetime() as at}, *_]} if not is_notification and datetime.now(UTC) - at > RECENT:
             return None
         case {"x-death": [{"queue": str(name), "reason": "expired" | "maxlen" as reason}, *_]}:
+            if not name.startswith(prefix):
+                return None
             cause = EXPIRING if reason == "expired" else OVERFLOWING
-            return (name.removeprefix(prefix), cause) if name.startswith(prefix) else None
+            return name.removeprefix(prefix), cause
         case _:
             return None

@@ -1,4 +1,9 @@
-"""Publish messages that must not be lost, with publisher confirms."""
+"""Publish messages that must not be lost, with publisher confirms.
+
+A job message and a rejected copy have no run in the store, so a publish succeeds only
+after RabbitMQ has confirmed that a queue stored the message. `PublishRejected` means that
+RabbitMQ did not store it. After any other error, the outcome is unknown.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +83,9 @@ class ConfirmedPublisher:
     """A publisher that returns only after a queue has stored the message."""
 
     def __init__(self) -> None:
-        self._opened: tuple[Connection, AbstractChannel] | None = None
+        self._connection: Connection | None = None
+        self._channel: AbstractChannel | None = None
+        """The channel for new publishes. An earlier channel closes after its last confirm."""
         self._opening = asyncio.Lock()
         self._in_flight: Counter[AbstractChannel] = Counter()
         self._message_locks: WeakValueDictionary[str | None, asyncio.Lock] = WeakValueDictionary()
@@ -108,22 +115,22 @@ class ConfirmedPublisher:
         election can nack every later message for it, even after the queue recovers.
         """
         async with self._opening:
-            if self._opened is None or self._opened[0] is not connection or self._opened[1].is_closed:
-                self._opened = connection, await connection.channel(confirms=True)
-            opened = self._opened
-        channel = opened[1]
+            if self._channel is None or self._connection is not connection or self._channel.is_closed:
+                self._channel = await connection.channel(confirms=True)
+                self._connection = connection
+            channel = self._channel
         self._in_flight[channel] += 1
         try:
             yield channel
         except PublishNacked:
-            if self._opened is opened:
-                self._opened = None
+            if self._channel is channel:
+                self._channel = None
             raise
         finally:
             self._in_flight[channel] -= 1
             if not self._in_flight[channel]:
                 del self._in_flight[channel]
-                if self._opened is not opened:
+                if self._channel is not channel:
                     await close_channel(channel)
 
 
@@ -208,8 +215,12 @@ class JobPublisher:
                     break
             else:
                 return
-        reason = str(unconfirmed or f"Cannot connect to RabbitMQ. {self._session.health or ''}")
-        raise _dispatch_error(reason, may_be_published=unconfirmed is not None)
+        if unconfirmed is not None:
+            raise _dispatch_error(str(unconfirmed), may_be_published=True)
+        reason = "Cannot connect to RabbitMQ."
+        if self.health is not None:
+            reason += f" {self.health}"
+        raise _dispatch_error(reason, may_be_published=False)
 
 
 def build_properties(message: JobMessage, user: str | None) -> Basic.Properties:

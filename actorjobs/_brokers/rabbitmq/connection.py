@@ -203,7 +203,8 @@ class Connection:
         """The reason that the connection closed."""
         if self.lost.cancelled():
             return "The broker stopped sending heartbeats."
-        if not self.lost.done() or (error := self.lost.exception()) is None:
+        error = self.lost.exception() if self.lost.done() else None
+        if error is None:
             return "The connection was closed."
         return _describe_error(error)
 
@@ -229,7 +230,8 @@ class Connection:
         """Check for a memory or disk alarm, which leaves this connection blocked."""
         # RabbitMQ reports an alarm only to connections that publish. This message is unroutable.
         with suppress(BrokerUnavailable, ChannelRejected):
-            await call_driver((await self.channel()).basic_publish(b"", routing_key=""))
+            channel = await self.channel()
+            await call_driver(channel.basic_publish(b"", routing_key=""))
         await asyncio.sleep(ALARM_SECONDS)
         return await self.is_blocked()
 
@@ -286,8 +288,11 @@ async def connect_first(url: BrokerUrl, *, name: str) -> AsyncGenerator[Connecti
 def _connection_error(error: BrokerUnavailable, url: BrokerUrl, host: str) -> BrokerUnavailable:
     """Build the error for a failed connection, classified by whether retrying can help."""
     cause = error.__cause__
+    if cause is None:
+        return BrokerUnavailable(f"{host}: {error}")
     # The driver has no specific error for a broker that refuses to open the virtual host.
-    if isinstance(cause, InvalidFrameError) and (close := find_close_frame(cause)) is not None:
+    close = find_close_frame(cause) if isinstance(cause, InvalidFrameError) else None
+    if close is not None:
         if is_capacity_limit(str(close.reply_text)) or close.reply_code == AMQPInternalError.value:
             return BrokerUnavailable(f"{host}: {close.reply_text}")
         reason = f"Virtual host {url.vhost!r} does not exist, or user {url.user!r} cannot access it."
@@ -295,7 +300,7 @@ def _connection_error(error: BrokerUnavailable, url: BrokerUrl, host: str) -> Br
     if isinstance(cause, AuthenticationError | ProbableAuthenticationError):
         return BrokerConnectionRejected(f"{host}: Authentication failed for user {url.user!r}. Check the password.")
     error_class = BrokerConnectionRejected if _is_permanent(cause) else BrokerUnavailable
-    return error_class(f"{host}: {error if cause is None else _describe_error(cause)}")
+    return error_class(f"{host}: {_describe_error(cause)}")
 
 
 async def _abort_connect(opening: asyncio.Task[None], driver_connection: aio_pika.abc.AbstractConnection) -> None:
@@ -311,16 +316,23 @@ def on_close(channel: AbstractChannel, call: Callable[[], object]) -> asyncio.Fu
 
     Cancel the returned future to stop watching the channel.
     """
+
+    def call_unless_canceled(future: asyncio.Future[Any]) -> None:
+        if not future.cancelled():
+            call()
+
     channel.on_consumer_cancel_callbacks.add(lambda _frame: call())
     closed = _closing_future(channel)
-    closed.add_done_callback(lambda done: None if done.cancelled() else call())
+    closed.add_done_callback(call_unless_canceled)
     return closed
 
 
 def describe_close(closed: asyncio.Future[Any]) -> str:
     """Describe why a channel closed, given the future that `on_close` returned."""
     error = None if closed.cancelled() else closed.exception()
-    return "The channel was closed." if error is None else _describe_error(error)
+    if error is None:
+        return "The channel was closed."
+    return _describe_error(error)
 
 
 def _closing_future(resource: Any) -> asyncio.Future[Any]:
@@ -335,10 +347,12 @@ async def close_channel(channel: AbstractChannel) -> None:
         await call_driver(channel.close(), timeout=CLOSE_SECONDS)
 
 
-def _is_permanent(error: BaseException | None) -> bool:
+def _is_permanent(error: BaseException) -> bool:
     """Return `True` if retrying cannot help, as with a wrong password or certificate."""
     permanent = (AuthenticationError, ProbableAuthenticationError, ConnectionNotAllowed, ssl.SSLCertVerificationError)
-    return error is not None and (isinstance(error, permanent) or _is_permanent(error.__cause__))
+    if isinstance(error, permanent):
+        return True
+    return error.__cause__ is not None and _is_permanent(error.__cause__)
 
 
 def _describe_error(error: BaseException) -> str:
@@ -386,8 +400,10 @@ class Session:
         return f"Unavailable for {self._clock.monotonic() - self._since:.0f} s: {self.last_error}"
 
     def __repr__(self) -> str:
-        state = "not connected" if self.connection is None else "connected"
-        return f"Session({self.role!r}, {self.health or state}, connections={self.connections})"
+        state = self.health
+        if state is None:
+            state = "not connected" if self.connection is None else "connected"
+        return f"Session({self.role!r}, {state}, connections={self.connections})"
 
     def start(self) -> None:
         self._background.start()
@@ -413,9 +429,8 @@ class Session:
             try:
                 await self._run_connection()
             except ActorJobsError as error:
-                self._permanent_error = (
-                    error if isinstance(error, BrokerConnectionRejected | TopologyMismatch) else None
-                )
+                is_permanent = isinstance(error, BrokerConnectionRejected | TopologyMismatch)
+                self._permanent_error = error if is_permanent else None
                 self._record_error(str(error))
             self._attempted.set()
             if self._clock.monotonic() - started_at > SETTLED_SECONDS:
@@ -434,7 +449,9 @@ class Session:
             task = start_task(self._work(connection))
             task.add_done_callback(_retrieve_exception)
             await asyncio.wait({task, connection.lost}, return_when=asyncio.FIRST_COMPLETED)
-            raise BrokerUnavailable(connection.close_reason) if connection.is_lost else self._task_error(task)
+            if connection.is_lost:
+                raise BrokerUnavailable(connection.close_reason)
+            raise self._task_error(task)
         finally:
             self.connection = None
             if self._recovery is not None:
@@ -457,8 +474,10 @@ class Session:
         if task.cancelled():  # The driver cancels tasks that are waiting on a resource it closes.
             return BrokerUnavailable("The driver canceled the connection's task.")
         error = task.exception()
-        if error is None or isinstance(error, ActorJobsError):
-            return error or BrokerUnavailable("The connection's task exited unexpectedly.")
+        if error is None:
+            return BrokerUnavailable("The connection's task exited unexpectedly.")
+        if isinstance(error, ActorJobsError):
+            return error
         if isinstance(error, ChannelRejected):
             return BrokerUnavailable(f"The broker rejected a request: {error}")
         logger.error("Broker %s connection failed, reconnecting", self.role, exc_info=error)
@@ -466,7 +485,7 @@ class Session:
 
     def ready(self) -> None:
         """Mark the session as healthy. `work` calls this once its setup is complete."""
-        if is_channel_limit(self.last_error or ""):
+        if self.last_error is not None and is_channel_limit(self.last_error):
             # The next channel or consumer may close this connection too.
             self._recovery = self._clock.call_later(SETTLED_SECONDS, self._clear_error)
         else:

@@ -77,7 +77,10 @@ class Declarer:
 
     async def queue(self, connection: Connection, *queues: str) -> None:
         """Declare work queues."""
-        await self._declare(connection, [resource for queue in queues for resource in self.topology.queue(queue)])
+        resources: list[Resource] = []
+        for queue in queues:
+            resources += self.topology.queue(queue)
+        await self._declare(connection, resources)
 
     async def _declare(self, connection: Connection, resources: Sequence[Resource]) -> None:
         """Declare resources on one channel, reopening it whenever a rejection closes it."""
@@ -141,7 +144,9 @@ async def exists(connection: Connection, queue: str) -> bool:
         BrokerUnavailable: The connection was lost.
     """
     error = await _try_declare(connection, BrokerQueue(queue, {}), passive=True)
-    return not isinstance(error, ChannelNotFoundEntity) or is_node_down(str(error))
+    if isinstance(error, ChannelNotFoundEntity):
+        return is_node_down(str(error))
+    return True
 
 
 async def fetch_depths(connection: Connection, names: Iterable[str]) -> dict[str, BrokerDepth]:
@@ -167,6 +172,14 @@ async def fetch_depths(connection: Connection, names: Iterable[str]) -> dict[str
     return depths
 
 
+async def count_messages(connection: Connection, name: str) -> int:
+    """Return the number of ready messages in a queue, or 0 if `fetch_depths` omits it."""
+    depths = await fetch_depths(connection, [name])
+    if name not in depths:
+        return 0
+    return depths[name].messages
+
+
 async def _try_declare(connection: Connection, resource: Resource, *, passive: bool) -> Exception | None:
     async with connection.temporary_channel() as channel:
         try:
@@ -183,7 +196,8 @@ async def _try_declare_all(connection: Connection, resources: Sequence[Resource]
         # A channel handles requests in order and closes on an error, so the last reply confirms them all.
         with suppress(ChannelInvalidStateError, *_REJECTIONS):
             for resource in resources:
-                await _declare(channel, resource, passive=passive, nowait=resource is not resources[-1])
+                is_last = resource is resources[-1]
+                await _declare(channel, resource, passive=passive, nowait=not is_last)
             return True
         return False
 
@@ -211,7 +225,10 @@ def _build_difference(resource: Resource, error: Exception) -> Difference:
         return Difference(resource=str(resource), kind="missing", detail=message)
     if not isinstance(error, ChannelPreconditionFailed):
         return Difference(resource=str(resource), kind="denied", detail=message)
-    argument, expected, actual = parse_mismatch(message) or (None, None, None)
+    mismatch = parse_mismatch(message)
+    if mismatch is None:
+        return Difference(resource=str(resource), kind="differs", detail=message)
+    argument, expected, actual = mismatch
     return Difference(
         resource=str(resource), kind="differs", argument=argument, expected=expected, actual=actual, detail=message
     )
@@ -226,11 +243,10 @@ def _suggest_fix(difference: Difference, resource: Resource, *, declare_missing:
     if difference.kind == "denied" and not declare_missing:
         return "Since RabbitMQ 4.2.6, a user needs a permission on a resource to see it. Grant write access."
     if difference.kind == "denied":
-        permission = (
-            f"write {resource.target} and read {resource.source}"
-            if isinstance(resource, Binding)
-            else f"configure {resource.name}"
-        )
+        if isinstance(resource, Binding):
+            permission = f"write {resource.target} and read {resource.source}"
+        else:
+            permission = f"configure {resource.name}"
         return (
             f"This user lacks permission to {permission}. Grant it, or run `actorjobs topology apply` as an "
             "administrator and set ACTORJOBS_BROKER_DECLARE=false."
@@ -246,4 +262,5 @@ def describe_resource(resource: Resource) -> str:
         case BrokerQueue(name, arguments):
             return f"queue {name} {dict(arguments)}"
         case Binding(source, target, key, targets_queue):
-            return f"binding {source} -> {'queue' if targets_queue else 'exchange'} {target} [{key}]"
+            target_kind = "queue" if targets_queue else "exchange"
+            return f"binding {source} -> {target_kind} {target} [{key}]"

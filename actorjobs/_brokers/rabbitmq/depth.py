@@ -4,9 +4,14 @@ The depth drifts from the number of runs that could start when messages are shar
 purged, or lost in an outage, when a worker is killed, and when waiting runs are
 canceled. An idle pool empties its queue, so only a backlog needs correcting.
 
-A shortfall is published. A surplus may consist of stale notifications or of published
-jobs that have no run yet. To tell them apart, the consumer first rotates through the
-queue and records the jobs. Whatever surplus remains is stale.
+Every few seconds, a worker compares the depth with the store's count. For a consumed
+queue, that worker holds a lease in the queues table (`_store/queues/depth.py`), so that
+a correction is applied only once. The leaders correct the queues without consumers.
+
+A *top-up* publishes notifications to cover a shortfall. A surplus may consist of stale
+notifications or of published jobs that have no run yet. To tell them apart, the consumer
+first rotates through the queue and records the jobs. Whatever surplus remains is stale.
+No correction can lose a job, because the consumer records it before acknowledging it.
 
 A queue that a policy restricts is not corrected. See `policies.py`.
 """
@@ -57,6 +62,7 @@ class _Sample(NamedTuple):
 
     @property
     def drift(self) -> int:
+        """The surplus of messages, which is negative for a shortfall."""
         return self.messages - self.startable
 
 
@@ -70,11 +76,14 @@ class _TopUp(NamedTuple):
 
     def is_lost(self, now: _Sample, rejected: int) -> bool:
         """Return `True` if neither consumers nor new runs explain a renewed shortfall."""
-        if max(self.before.consumers, now.consumers) > 1 and rejected <= self.rejected:
+        has_several_consumers = max(self.before.consumers, now.consumers) > 1
+        if has_several_consumers and rejected <= self.rejected:
             return False  # An idle worker that lacks the job discards its notifications, as during a deploy.
         consumed = (now.received - self.before.received) * now.consumers
-        effect = max(now.messages + consumed - self.before.messages, now.drift - self.before.drift)
-        return self.published - effect >= max(self.published / 2, MIN_LOST_MESSAGES)
+        depth_gain = now.messages + consumed - self.before.messages
+        drift_gain = now.drift - self.before.drift
+        vanished = self.published - max(depth_gain, drift_gain)
+        return vanished >= max(self.published / 2, MIN_LOST_MESSAGES)
 
 
 class DepthReconciler:
@@ -92,6 +101,7 @@ class DepthReconciler:
         self._drifts: dict[str, int] = {}
         """The uncorrected drift in the previous sample, by queue."""
         self._count_at: dict[str, float] = {}
+        """The earliest time at which to count the runs again, by queue."""
         self._top_ups: dict[str, _TopUp] = {}
         self._has_cleaned = False
 
@@ -138,16 +148,21 @@ class DepthReconciler:
     async def _probe(self, consumer: QueueConsumer) -> None:
         """Check for a full queue. A burst can overshoot the limit and leave no shortfall."""
         attempt = consumer.oldest_attempt
-        if attempt is not None and await self._policies.probe(Notification(attempt, runs=0)):
+        if attempt is None:
+            return
+        is_stored = await self._policies.probe(Notification(attempt, runs=0))
+        if is_stored:
             consumer.offset_probe()
 
     async def _reconcile_unconsumed(self, consumed: Collection[str]) -> None:
         if not self._notifier.listener.is_leader():
             return
-        queues = {queue.name for queue in await self._store.queues.list(count_waiting=False)}.difference(consumed)
+        stored = await self._store.queues.list(count_waiting=False)
+        queues = {queue.name for queue in stored if queue.name not in consumed}
         depths = await self._notifier.depths(queues)
+        has_unconsumed = any(depth.consumers == 0 for depth in depths.values())
         # Notifications may also have expired before this worker started.
-        if not self._has_cleaned or not all(depth.consumers for depth in depths.values()):
+        if has_unconsumed or not self._has_cleaned:
             await self._policies.clean_rejected()
             self._has_cleaned = True
         for queue, depth in depths.items():
@@ -156,7 +171,7 @@ class DepthReconciler:
                 continue
             if not self._policies.is_restricted(queue):
                 await self._top_up(queue)
-            if self._policies.is_restricted(queue):
+            if self._policies.is_restricted(queue):  # The top-up may have revealed a policy.
                 self._forget(queue)
                 await self._policies.drain(queue)
 
@@ -187,13 +202,18 @@ class DepthReconciler:
             if rejected is None:
                 rejected = await self._policies.count_rejected()
             limit = min(shortfall, round(MESSAGES_PER_SECOND * INTERVAL), MAX_DEPTH - sample.messages)
-            self._drifts[queue] = sample.drift + await self._publish_shortfall(queue, sample, limit, rejected)
-        return (surplus if surplus > tolerance else 0), sample.messages
+            published = await self._publish_shortfall(queue, sample, limit, rejected)
+            self._drifts[queue] = sample.drift + published
+        if surplus <= tolerance:
+            surplus = 0
+        return surplus, sample.messages
 
     async def _publish_shortfall(self, queue: str, sample: _Sample, limit: int, rejected: int) -> int:
         """Publish notifications unless that has proved futile, and return their number."""
         last = self._top_ups.get(queue)
-        lost = last.lost_before + 1 if last is not None and last.is_lost(sample, rejected) else 0
+        lost = 0
+        if last is not None and last.is_lost(sample, rejected):
+            lost = last.lost_before + 1
         if lost >= MAX_LOST_TOP_UPS:
             self._policies.restrict(queue, VANISHING)
         if self._policies.is_restricted(queue):
@@ -210,17 +230,20 @@ class DepthReconciler:
         return len(attempts)
 
     async def _sample(self, queue: str, consumer: QueueConsumer | None) -> _Sample | None:
-        depth = (await self._notifier.depths([queue])).get(queue)
+        depths = await self._notifier.depths([queue])
+        depth = depths.get(queue)
         if depth is None:
             return None
         messages = depth.messages + self._publisher.count_buffered(queue)
         received = 0 if consumer is None else consumer.received
         started_at = self._clock.monotonic()
         startable = await self._store.depth.count_startable(queue)
-        self._count_at[queue] = started_at + (self._clock.monotonic() - started_at) / MAX_COUNTING_SHARE
+        counting_seconds = self._clock.monotonic() - started_at
+        self._count_at[queue] = started_at + counting_seconds / MAX_COUNTING_SHARE
         return _Sample(messages, startable, depth.consumers, received)
 
     async def _remove_surplus(self, consumer: QueueConsumer, surplus: int, messages: int) -> None:
+        """Rotate through the queue once to record its jobs, then discard the stale messages."""
         jobs_before = consumer.job_messages
         target = consumer.received + messages
         quota = round(MESSAGES_PER_SECOND * ROTATION_STEP_SECONDS)
@@ -239,4 +262,5 @@ class DepthReconciler:
             step = max(quota - (consumer.pace.attempts_ended - ended), 0)
         sample = await self._sample(consumer.queue, consumer)
         if sample is not None:
-            consumer.discard(min(surplus - (consumer.job_messages - jobs_before), sample.drift))
+            jobs_found = consumer.job_messages - jobs_before
+            consumer.discard(min(surplus - jobs_found, sample.drift))

@@ -1,4 +1,16 @@
-"""Record the job messages that a consumer receives, or move them to the rejected queue."""
+"""Record the job messages that a consumer receives, or move them to the rejected queue.
+
+A job message is the only copy of its job, so the consumer must not acknowledge it until
+`Intake.process` has returned a disposition:
+
+- `recorded`: The run is committed to the store.
+- `rejected`: The message cannot become a run. RabbitMQ has confirmed a copy in the
+  rejected-messages queue, with the reason in a header.
+- `uncopyable`: The message cannot become a run, and the copy could not be published.
+  The consumer sends `basic.reject`, and RabbitMQ dead-letters it to the same queue.
+
+If the worker dies first, RabbitMQ delivers the message again.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +54,6 @@ MAX_PROPERTIES_SIZE = 100_000
 """The largest properties to republish. They must fit in one 128 KiB frame."""
 
 Disposition = Literal["recorded", "rejected", "uncopyable"]
-"""The fate of a job message. An uncopyable one is invalid and cannot be republished."""
 
 
 class Intake:
@@ -111,16 +122,9 @@ class Intake:
         detail = one_line(str(error)) if isinstance(error, ActorJobsError) else "See the worker's log."
         reason = clip(f"{type(error).__name__}: {detail}", MAX_REASON_LENGTH)
         properties = _build_rejection(message, queue=self._topology.work_queue(queue), reason=reason)
-        while properties is not None:
-            try:
-                await self._publish(message.body, properties)
-            except (BrokerUnavailable, TopologyMismatch) as failure:
-                if self._declarer.differing.isdisjoint(map(str, self._topology.queue(queue))):
-                    properties = None  # Waiting would stall the queue. Dead-lettering works even during an alarm.
-                else:  # A queue with other arguments might discard the message instead.
-                    await self._back_off(str(failure))
-            else:
-                break
+        disposition: Disposition = "uncopyable"
+        if properties is not None:
+            disposition = await self._copy(queue, message.body, properties)
         self.rejected += 1
         self._log_recovery()
         logger.warning(
@@ -130,7 +134,22 @@ class Intake:
             reason,
             exc_info=None if isinstance(error, ActorJobsError) else error,
         )
-        return "uncopyable" if properties is None else "rejected"
+        return disposition
+
+    async def _copy(self, queue: str, body: bytes, properties: Basic.Properties) -> Disposition:
+        """Publish a rejected copy, and retry only if dead-lettering is not a safe fallback."""
+        while True:
+            try:
+                await self._publish(body, properties)
+            except (BrokerUnavailable, TopologyMismatch) as error:
+                # A queue with other arguments might discard the message instead of dead-lettering it.
+                resources = self._topology.queue(queue)
+                has_other_arguments = any(str(resource) in self._declarer.differing for resource in resources)
+                if not has_other_arguments:
+                    return "uncopyable"  # Waiting would stall the queue. Dead-lettering works even during an alarm.
+                await self._back_off(str(error))
+            else:
+                return "rejected"
 
     async def _publish(self, body: bytes, properties: Basic.Properties) -> None:
         """Publish a rejected copy, and give up as soon as an alarm blocks the connection."""
@@ -139,17 +158,18 @@ class Intake:
         connection = self._session.connection
         if connection is None:
             raise BrokerUnavailable("The publishing connection is unavailable.")
-        if not await connection.is_blocked():
-            # RabbitMQ reports an alarm only in response to a publish, which it then does not confirm.
-            publishing = start_task(self._declare_and_publish(connection, body, properties))
-            try:
-                while not publishing.done() and not await connection.is_blocked():
-                    await asyncio.wait({publishing}, timeout=BLOCKED_SECONDS)
-                if publishing.done():
-                    return publishing.result()
-            finally:
-                publishing.cancel()
-        raise BrokerUnavailable(BLOCKED_MESSAGE)
+        if await connection.is_blocked():
+            raise BrokerUnavailable(BLOCKED_MESSAGE)
+        # RabbitMQ reports an alarm only in response to a publish, which it then does not confirm.
+        publishing = start_task(self._declare_and_publish(connection, body, properties))
+        try:
+            while not publishing.done() and not await connection.is_blocked():
+                await asyncio.wait({publishing}, timeout=BLOCKED_SECONDS)
+            if not publishing.done():
+                raise BrokerUnavailable(BLOCKED_MESSAGE)
+            publishing.result()
+        finally:
+            publishing.cancel()
 
     async def _declare_and_publish(self, connection: Connection, body: bytes, properties: Basic.Properties) -> None:
         try:
@@ -174,11 +194,11 @@ class Intake:
 def read_job_message(message: DeliveredMessage) -> JobMessage:
     """Convert a delivery to a job message, without validating it."""
     properties = message.header.properties
-    headers = {
-        name.lower().replace("_", "-"): _decode(value)
-        for name, value in (properties.headers or {}).items()
-        if value is not None
-    }
+    headers: dict[str, object] = {}
+    if properties.headers:
+        for name, value in properties.headers.items():
+            if value is not None:
+                headers[name.lower().replace("_", "-")] = _decode(value)
     exchange, routing_key = _read_route(message)
     return JobMessage(
         type=properties.message_type,
@@ -203,8 +223,10 @@ def _read_route(message: DeliveredMessage) -> tuple[str, str]:
 
 def _decode(value: object) -> object:
     """Convert a byte string to text, because some clients send all strings as bytes."""
+    if not isinstance(value, bytes | bytearray):
+        return value
     try:
-        return value.decode() if isinstance(value, bytes | bytearray) else value
+        return value.decode()
     except UnicodeDecodeError:
         return value
 
@@ -225,22 +247,27 @@ def copy_properties(original: Basic.Properties, headers: Mapping[str, str]) -> B
     """Return properties that are safe to republish, or `None` if they cannot be encoded."""
     if isinstance(original, UnreadableProperties):
         return None
+    original_headers: Mapping[str, Any] = original.headers or {}
+    copied_headers: dict[str, Any] = {}
+    for name, value in original_headers.items():
+        if isinstance(value, bytes):  # The driver decodes a binary string as `bytes`, but encodes only `bytearray`.
+            copied_headers[name] = bytearray(value)
+        elif name not in ("CC", "BCC"):
+            copied_headers[name] = value
     # RabbitMQ would act on these in the copy: it would expire it, reject it, or send it
     # to more queues.
-    given: Mapping[str, Any] = original.headers or {}
-    displaced = {"expiration": original.expiration, "user-id": original.user_id, "cc": given.get("CC")}
+    displaced = {"expiration": original.expiration, "user-id": original.user_id, "cc": original_headers.get("CC")}
+    for name, value in displaced.items():
+        if value:
+            copied_headers[f"actorjobs-original-{name}"] = value
+    copied_headers.update(headers)
     properties = copy(original)
     properties.expiration = None
     properties.user_id = None
     properties.delivery_mode = PERSISTENT
-    properties.headers = {
-        **{name: value for name, value in given.items() if name not in ("CC", "BCC")},
-        # The driver decodes a binary string as `bytes`, but encodes only `bytearray`.
-        **{name: bytearray(value) for name, value in given.items() if isinstance(value, bytes)},
-        **{f"actorjobs-original-{name}": value for name, value in displaced.items() if value},
-        **headers,
-    }
+    properties.headers = copied_headers
     try:
-        return properties if len(properties.marshal()) <= MAX_PROPERTIES_SIZE else None
+        size = len(properties.marshal())
     except Exception:  # The driver decodes some values that it cannot encode.
         return None
+    return properties if size <= MAX_PROPERTIES_SIZE else None

@@ -1,8 +1,15 @@
 """Publish RabbitMQ notifications.
 
 A notification stands for one run that has been committed. Its headers name the run for
-operators, but workers still claim runs from the store. The body is the number of runs
-that it announces, which is more than one if a burst has exhausted the budget.
+operators, but workers still claim runs from the store. Losing a notification is
+therefore harmless, so the publisher drops it rather than block a dispatch.
+
+Callers append to a bounded buffer, which a background task publishes in batches. A token
+bucket, the *budget*, limits the number of runs that get a notification of their own.
+Beyond the budget, runs with the same queue and delay *share* a notification.
+
+The body is the number of runs that the notification announces. It is 0 if the message
+only probes a queue or stands for a run that has already started.
 """
 
 from __future__ import annotations
@@ -105,7 +112,9 @@ class Publisher:
         """The reason that publishing is currently failing, or `None`."""
         if self.is_blocked:
             return BLOCKED_MESSAGE
-        return self._rejection if time.monotonic() - self._rejected_at < REJECTION_SECONDS else None
+        if time.monotonic() - self._rejected_at < REJECTION_SECONDS:
+            return self._rejection
+        return None
 
     def is_ready(self, queue: str) -> bool:
         """Return `False` if a notification would wait for a connection, a declaration, or an alarm."""
@@ -120,7 +129,8 @@ class Publisher:
             return
         now = time.monotonic()
         refill = (now - self._refilled_at) * BUDGET_PER_SECOND
-        self._budget = min(self._budget + refill, max(BURST_BUDGET - len(self._buffer), 0))
+        max_budget = max(BURST_BUDGET - len(self._buffer), 0)
+        self._budget = min(self._budget + refill, max_budget)
         self._refilled_at = now
         units = delay_to_units(delay)
         covered = 0 if share else min(len(attempts), int(self._budget))
@@ -140,7 +150,7 @@ class Publisher:
 
     def count_buffered(self, queue: str) -> int:
         """Return the number of unsent notifications for the queue's due runs."""
-        return sum(attempt.queue == queue and not units for attempt, _, units in self._buffer)
+        return sum(1 for pending in self._buffer if pending.attempt.queue == queue and pending.delay_units == 0)
 
     def _share(self, notification: Notification) -> None:
         key = (notification.attempt.queue, notification.delay_units)
@@ -196,7 +206,8 @@ class Publisher:
                 batch = self._take_batch()
                 if batch and expiry is None:
                     expiry = asyncio.get_running_loop().call_later(MAX_CHANNEL_AGE, expire)
-                for queue in {notification.attempt.queue for notification in batch} - self._declared:
+                queues = {notification.attempt.queue for notification in batch}
+                for queue in queues - self._declared:
                     if await self._try_declare(connection, queue):
                         self._declared.add(queue)
                 try:
@@ -204,7 +215,7 @@ class Publisher:
                 except BrokerUnavailable:
                     if not closed.done():
                         raise
-                if not (self._buffer or self._shared):
+                if not self._buffer and not self._shared:
                     self.is_idle.set()
         finally:
             closed.cancel()
@@ -241,7 +252,8 @@ class Publisher:
         return True
 
     def _take_batch(self) -> list[Notification]:
-        batch = [self._buffer.popleft() for _ in range(min(len(self._buffer), BATCH_SIZE))]
+        size = min(len(self._buffer), BATCH_SIZE)
+        batch = [self._buffer.popleft() for _ in range(size)]
         batch += self._shared.values()
         self._shared.clear()
         if not self._buffer:  # Otherwise, the next connection must resume with the rest if this batch fails.
@@ -254,8 +266,9 @@ class Publisher:
             for index, (attempt, runs, units) in enumerate(batch, 1):
                 exchange, key = self._declarer.topology.route(attempt.queue, units)
                 properties = _build_properties(attempt)
+                is_last = index == len(batch)
                 await channel.basic_publish(
-                    b"%d" % runs, exchange=exchange, routing_key=key, properties=properties, wait=index == len(batch)
+                    b"%d" % runs, exchange=exchange, routing_key=key, properties=properties, wait=is_last
                 )
                 self.published += 1
         self._gather_until = time.monotonic() + GATHER_SECONDS

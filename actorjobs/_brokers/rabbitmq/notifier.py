@@ -1,4 +1,12 @@
-"""Exchange notifications and jobs through RabbitMQ. Workers claim runs from the store."""
+"""Exchange notifications and jobs through RabbitMQ. Workers claim runs from the store.
+
+The notifier has a connection for publishing. In a worker, it has a second connection for
+consuming, because a memory or disk alarm blocks the connections that publish.
+
+`notify` never waits for RabbitMQ. It only buffers notifications, and also sends them
+through the store while the publisher is not ready. Workers keep polling and listening to
+the store, so runs continue during an outage.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +38,7 @@ from actorjobs._brokers.rabbitmq.connection import (
     connect_first,
 )
 from actorjobs._brokers.rabbitmq.consumer import QueueConsumer
-from actorjobs._brokers.rabbitmq.declaration import Declarer, exists, fetch_depths
+from actorjobs._brokers.rabbitmq.declaration import Declarer, count_messages, exists, fetch_depths
 from actorjobs._brokers.rabbitmq.depth import DepthReconciler
 from actorjobs._brokers.rabbitmq.intake import Intake
 from actorjobs._brokers.rabbitmq.notifications import Publisher
@@ -86,29 +94,36 @@ class RabbitNotifier(Notifier):
 
     @property
     def health(self) -> Mapping[str, str]:
-        sessions = [self._publishing, *([self._consuming] if self._consumers else [])]
-        errors = {f"broker {session.role}": message for session in sessions if (message := session.health) is not None}
+        sessions = [self._publishing]
+        if self._consumers:
+            sessions.append(self._consuming)
+        errors: dict[str, str] = {}
+        for session in sessions:
+            outage = session.health
+            if outage is not None:
+                errors[f"broker {session.role}"] = outage
         if self._publisher.last_error is not None:
             errors["broker publish"] = self._publisher.last_error
         if self._intake.last_error is not None:
             errors["job messages"] = self._intake.last_error
-        errors |= {
-            f"queue {consumer.queue}": consumer.last_error
-            for consumer in self._consumers.values()
-            if consumer.last_error is not None
-        }
+        for consumer in self._consumers.values():
+            if consumer.last_error is not None:
+                errors[f"queue {consumer.queue}"] = consumer.last_error
         errors |= _key_by_component(self._policies.causes)
         return {**super().health, **errors}
 
     @property
     def local_errors(self) -> Mapping[str, str]:
+        errors: dict[str, str] = {}
+        for component, error in self.health.items():
+            if is_policy_component(component) or is_capacity_limit(error):
+                errors[component] = error
         # A session's health includes the duration of the outage, which changes every second.
-        stable = {f"broker {session.role}": session.last_error for session in (self._publishing, self._consuming)}
-        return {
-            component: stable.get(component) or error
-            for component, error in self.health.items()
-            if is_policy_component(component) or is_capacity_limit(error)
-        }
+        for session in (self._publishing, self._consuming):
+            component = f"broker {session.role}"
+            if component in errors and session.last_error:
+                errors[component] = session.last_error
+        return errors
 
     @property
     def connection(self) -> AbstractConnection | None:
@@ -185,8 +200,12 @@ class RabbitNotifier(Notifier):
         if consumer is None or delay > 0:
             self._publisher.announce(attempts, delay, share=is_restricted)
         else:
+            unannounced: list[NextAttempt] = []
+            for attempt in attempts:
+                has_job_message = consumer.hold_for(attempt)
+                if not has_job_message:
+                    unannounced.append(attempt)
             # A fast pool would finish the runs before separate messages could show them.
-            unannounced = [attempt for attempt in attempts if not consumer.hold_for(attempt)]
             self._publisher.announce(unannounced, share=consumer.pace.is_fast or is_restricted)
         self._notify_via_store = not self._publisher.is_ready(queue)
         super().notify(queue, attempts, delay)
@@ -200,7 +219,8 @@ class RabbitNotifier(Notifier):
             # The claim probably lost its rows to other workers, so check again before
             # treating the held messages as surplus.
             is_drained = False
-            timeout = CONTENTION_RETRY_DELAY if timeout is None else min(timeout, CONTENTION_RETRY_DELAY)
+            if timeout is None or timeout > CONTENTION_RETRY_DELAY:
+                timeout = CONTENTION_RETRY_DELAY
         consumer.pool_waiting(is_drained=is_drained)
         try:
             await super().wait(queue, timeout, is_drained=is_drained)
@@ -208,13 +228,15 @@ class RabbitNotifier(Notifier):
             consumer.pool_woke()
 
     async def depths(self, queues: Iterable[str]) -> Mapping[str, BrokerDepth]:
-        names = {self.topology.work_queue(queue): queue for queue in queues}
+        queues_by_name = {self.topology.work_queue(queue): queue for queue in queues}
         with suppress(TimeoutError, BrokerUnavailable, TopologyMismatch, ChannelRejected):
             async with asyncio.timeout(DEPTH_TIMEOUT):
                 if not self._publishing.connections:  # The runtime has only just opened.
                     await self._publishing.wait_for_first_attempt()
-                if names and (connection := self._usable_connection) is not None:
-                    return {names[name]: depth for name, depth in (await fetch_depths(connection, names)).items()}
+                connection = self._usable_connection
+                if queues_by_name and connection is not None:
+                    depths = await fetch_depths(connection, queues_by_name)
+                    return {queues_by_name[name]: depth for name, depth in depths.items()}
         return {}
 
     async def info(self, queues: Sequence[str], *, scan: bool = False, probe: Sequence[str] = ()) -> BrokerInfo:
@@ -223,21 +245,23 @@ class RabbitNotifier(Notifier):
         async with connect_first(self.url, name=f"actorjobs:info:{self._name}") as connection:
             existing = [queue for queue in queues if await exists(connection, self.topology.work_queue(queue))]
             differences = await self._declarer.verify(connection, existing)
-            rejected = await fetch_depths(connection, [self.topology.rejected])
+            rejected = await count_messages(connection, self.topology.rejected)
             is_blocked = await connection.has_alarm()
             causes: dict[str, str] = {}
             notifications = 0
             if scan and not is_blocked:
                 with suppress(ChannelRejected):
                     notifications = await scan_rejected(connection, self.topology, causes.setdefault, remove=False)
-                    for queue, depth in (await self.depths(set(probe) - causes.keys())).items():
-                        if depth.messages and not depth.consumers and await is_full(connection, self.topology, queue):
+                    depths = await self.depths(set(probe) - causes.keys())
+                    for queue, depth in depths.items():
+                        has_unconsumed_backlog = depth.messages > 0 and not depth.consumers
+                        if has_unconsumed_backlog and await is_full(connection, self.topology, queue):
                             causes[queue] = FULL
             return BrokerInfo(
                 version=connection.version,
                 differences=[str(difference) for difference in differences],
                 rejected_queue=self.topology.rejected,
-                rejected=max(sum(depth.messages for depth in rejected.values()) - notifications, 0),
+                rejected=max(rejected - notifications, 0),
                 policies=_key_by_component(causes),
                 is_blocked=is_blocked,
             )
@@ -266,9 +290,10 @@ class RabbitNotifier(Notifier):
         self._consuming.ready()
         self.wake()  # Notifications may have been missed while disconnected.
         consumer_loops = (self._keep_consuming(connection, consumer) for consumer in self._consumers.values())
+        depth_loops = (self._reconciler.watch(consumer) for consumer in self._consumers.values())
         await run_concurrently(
             *consumer_loops,
-            *map(self._reconciler.watch, self._consumers.values()),
+            *depth_loops,
             self._reconciler.watch_unconsumed(self._consumers),
             self._maintain_shared_queues(connection),
         )
@@ -286,8 +311,10 @@ class RabbitNotifier(Notifier):
         In the meantime, the queue's runs are found by polling.
         """
         while True:
-            if is_capacity_limit(consumer.last_error or "") and not await self._redeclare(connection, consumer):
-                continue  # Consuming would replace the reason with "not found".
+            if consumer.last_error is not None and is_capacity_limit(consumer.last_error):
+                is_declared = await self._redeclare(connection, consumer)
+                if not is_declared:
+                    continue  # Consuming would replace the reason with "not found".
             try:
                 await consumer.consume(connection)
             except ChannelAccessRefused as error:

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from actorjobs._brokers.notifier import POLICY_ADVICE
 from actorjobs._brokers.rabbitmq.cleanup import OVERFLOWING, remove_notifications, scan_rejected
 from actorjobs._brokers.rabbitmq.connection import Connection
-from actorjobs._brokers.rabbitmq.declaration import fetch_depths
+from actorjobs._brokers.rabbitmq.declaration import count_messages
 from actorjobs._brokers.rabbitmq.notifications import Notification, publish_confirmed
 from actorjobs._brokers.rabbitmq.topology import Topology
 from actorjobs._support.clock import Clock
@@ -45,7 +45,8 @@ class _Backoff(NamedTuple):
     ends_at: float = -math.inf
 
     def restart(self, now: float) -> _Backoff:
-        seconds = min(self.seconds * BACKOFF_FACTOR or INITIAL_BACKOFF, MAX_BACKOFF)
+        seconds = self.seconds * BACKOFF_FACTOR if self.seconds else INITIAL_BACKOFF
+        seconds = min(seconds, MAX_BACKOFF)
         return _Backoff(seconds, now + seconds)
 
 
@@ -82,7 +83,8 @@ class PolicyMonitor:
             return
         if queue not in self.causes:
             logger.warning("Queue %s: %s %s", queue, cause, POLICY_ADVICE)
-        self._restrictions[queue] = self._restrictions.get(queue, _Backoff()).restart(self._clock.monotonic())
+        previous = self._restrictions.get(queue, _Backoff())
+        self._restrictions[queue] = previous.restart(self._clock.monotonic())
         self._causes[queue] = cause
         self._scan_backoff = _Backoff()
 
@@ -103,7 +105,7 @@ class PolicyMonitor:
         for _ in range(2):
             if await publish_confirmed(self._connection, self._topology, notification):
                 return True
-            if not await self._fetch_depth(self._topology.work_queue(queue)):
+            if not await count_messages(self._connection, self._topology.work_queue(queue)):
                 return False
         self.restrict(queue, FULL)
         return False
@@ -123,7 +125,7 @@ class PolicyMonitor:
             for queue, cause in self._causes.items():
                 if depth and cause == OVERFLOWING:  # The same policy may cover the rejected messages.
                     self.extend(queue)
-            if depth in (0, self._clean_depths.get(self._topology.rejected)):
+            if depth == 0 or depth == self._clean_depths.get(self._topology.rejected):
                 return depth
             await self._scan_rejected(depth)
             return None
@@ -134,9 +136,10 @@ class PolicyMonitor:
         name = self._topology.rejected
         self._clean_depths.pop(name, None)
         remaining = depth
-        while remaining > 0 and (
-            removed := await scan_rejected(self._connection, self._topology, self.restrict, remove=True)
-        ):
+        while remaining > 0:
+            removed = await scan_rejected(self._connection, self._topology, self.restrict, remove=True)
+            if not removed:
+                break
             remaining -= removed
         if remaining < depth:
             return
@@ -147,16 +150,13 @@ class PolicyMonitor:
     async def drain(self, queue: str) -> None:
         """Make room for published jobs in a queue that has no consumer."""
         name = self._topology.work_queue(queue)
-        depth = await self._fetch_depth(name)
+        depth = await count_messages(self._connection, name)
         if depth > 1 and depth != self._clean_depths.get(name):
             removed = await remove_notifications(self._connection, name)
             self._clean_depths[name] = 0 if removed else depth
 
     async def count_rejected(self) -> int:
-        return await self._fetch_depth(self._topology.rejected)
-
-    async def _fetch_depth(self, name: str) -> int:
-        return sum(depth.messages for depth in (await fetch_depths(self._connection, [name])).values())
+        return await count_messages(self._connection, self._topology.rejected)
 
     @property
     def _connection(self) -> Connection:

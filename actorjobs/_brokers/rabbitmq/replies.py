@@ -33,4 +33,6 @@ def is_node_down(reply: str) -> bool:
 def parse_mismatch(reply: str) -> tuple[str, str, str] | None:
     """Return the name, expected value, and actual value of an argument that differs."""
     match = _INEQUIVALENT.search(reply)
-    return None if match is None else (match["argument"], match["expected"].strip("'"), match["actual"].strip("'"))
+    if match is None:
+        return None
+    return match["argument"], match["expected"].strip("'"), match["actual"].strip("'")

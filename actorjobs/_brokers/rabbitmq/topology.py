@@ -10,6 +10,10 @@ queue's dead-letter exchange routes it down the ladder, and finally to its work 
 The routing key encodes the delay in binary, in units of 100 ms. A notification waits in
 one queue for each set bit, and exchange-to-exchange bindings skip the unset bits. It
 arrives up to 200 ms early, and the worker then gets the exact due time from the store.
+
+For example, a delay of one second becomes 9 units, or 1001 in binary. The notification
+waits in `delay.03.800ms`, skips two levels, and waits in `delay.00.100ms`. The last
+exchange, `delay.out`, routes it to the work queue that the end of its key names.
 """
 
 from __future__ import annotations
@@ -100,24 +104,27 @@ class Topology:
         """
         if units == 0:
             return "", self.work_queue(queue)
-        return self.delay(units.bit_length() - 1), ".".join(format(units, f"0{LEVELS}b")) + "." + queue
+        highest_level = units.bit_length() - 1
+        bits = format(units, f"0{LEVELS}b")
+        return self.delay(highest_level), ".".join([*bits, queue])
 
     def shared(self) -> Sequence[Resource]:
         """Return the rejected-messages queue and the delay ladder."""
-        levels = range(LEVELS)
-        return [
-            BrokerQueue(self.rejected, {**QUORUM, "x-delivery-limit": DELIVERY_LIMIT}),
-            Exchange(self.delay_out, "topic"),
-            *(Exchange(self.delay(level), "topic") for level in levels),
-            *(BrokerQueue(self.delay(level), self._delay_arguments(level)) for level in levels),
-            *(Binding(self.delay(level), self.delay(level), _level_key(level, wait=True)) for level in levels),
-            *(
-                Binding(
-                    self.delay(level), self._next_exchange(level), _level_key(level, wait=False), targets_queue=False
-                )
-                for level in levels
-            ),
-        ]
+        exchanges = [Exchange(self.delay_out, "topic")]
+        queues: list[BrokerQueue] = []
+        wait_bindings: list[Binding] = []
+        skip_bindings: list[Binding] = []
+        for level in range(LEVELS):
+            name = self.delay(level)
+            arguments = {**QUORUM, "x-message-ttl": ttl_ms(level), "x-dead-letter-exchange": self._next_exchange(level)}
+            exchanges.append(Exchange(name, "topic"))
+            queues.append(BrokerQueue(name, arguments))
+            # A set bit routes a notification into this level's queue, and an unset bit past it.
+            higher_bits = "*." * (LEVELS - 1 - level)
+            wait_bindings.append(Binding(name, name, f"{higher_bits}1.#"))
+            skip_bindings.append(Binding(name, self._next_exchange(level), f"{higher_bits}0.#", targets_queue=False))
+        rejected = BrokerQueue(self.rejected, {**QUORUM, "x-delivery-limit": DELIVERY_LIMIT})
+        return [rejected, *exchanges, *queues, *wait_bindings, *skip_bindings]
 
     def queue(self, queue: str) -> Sequence[Resource]:
         """Return a work queue and its binding to the end of the delay ladder."""
@@ -136,10 +143,10 @@ class Topology:
 
     def resources(self, queues: Sequence[str]) -> list[Resource]:
         """Return the shared resources and those of these queues."""
-        return [*self.shared(), *(resource for queue in queues for resource in self.queue(queue))]
-
-    def _delay_arguments(self, level: int) -> dict[str, Any]:
-        return {**QUORUM, "x-message-ttl": ttl_ms(level), "x-dead-letter-exchange": self._next_exchange(level)}
+        resources = list(self.shared())
+        for queue in queues:
+            resources += self.queue(queue)
+        return resources
 
     def _next_exchange(self, level: int) -> str:
         return self.delay(level - 1) if level else self.delay_out
@@ -147,7 +154,8 @@ class Topology:
 
 def delay_to_units(seconds: float) -> int:
     """Convert a delay to ladder units, rounding so that the notification is early."""
-    return min(max(int(seconds / UNIT_SECONDS) - 1, 0), (1 << LEVELS) - 1)
+    units = max(int(seconds / UNIT_SECONDS) - 1, 0)
+    return min(units, (1 << LEVELS) - 1)
 
 
 def ttl_ms(level: int) -> int:
@@ -164,11 +172,6 @@ def _format_ttl(milliseconds: int) -> str:
     if seconds < 3600:
         return "{}m{:02d}s".format(*divmod(round(seconds), 60))
     return "{}h{:02d}m".format(*divmod(round(seconds / 60), 60))
-
-
-def _level_key(level: int, *, wait: bool) -> str:
-    """Return the binding key for notifications that wait at this level, or that skip it."""
-    return "*." * (LEVELS - 1 - level) + ("1.#" if wait else "0.#")
 
 
 def queue_binding_key(queue: str) -> str:

@@ -82,7 +82,7 @@ def parse_broker_url(text: str) -> BrokerUrl:
     example = "amqp://user:password@host:5672,otherhost:5672/vhost"
     match = _URL.fullmatch(text)
     assert match is not None, "The pattern matches any string."
-    scheme, authority, path, query, fragment = (group or "" for group in match.groups())
+    scheme, authority, path, query, fragment = match.groups(default="")
     scheme = scheme.lower()
     if "@" in f"{path}?{query}#{fragment}" or authority.count("@") > 1:
         # Splitting at the wrong "@" would expose part of the password in messages.
@@ -122,9 +122,10 @@ def _get_target(url: BrokerUrl) -> dict[str, object]:
 
 def _parse_host(text: str, default_port: int) -> tuple[str, int]:
     match = _HOST.fullmatch(text)
-    if match is None or not 0 < int(match["port"] or default_port) < 65536:
-        raise InvalidOption(
-            "Expected each host in the broker URL to be a hostname or IP address with an optional port, "
-            "such as host:5672."
-        )
-    return match["name"], int(match["port"] or default_port)
+    if match is not None:
+        port = int(match["port"]) if match["port"] else default_port
+        if 0 < port < 65536:
+            return match["name"], port
+    raise InvalidOption(
+        "Expected each host in the broker URL to be a hostname or IP address with an optional port, such as host:5672."
+    )
