@@ -75,7 +75,7 @@ class Executor:
     on_lease_loss: str
     """The default for jobs that do not set this option."""
     is_exclusive: Callable[[Claim], bool]
-    """A check of whether other runs may be waiting for a run to stop executing.
+    """A check of whether a run has a `Concurrency` or `Ordered` key.
 
     Such a run is not settled until its code has stopped.
     """

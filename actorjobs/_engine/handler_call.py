@@ -24,6 +24,7 @@ sets `ctx.cancel_reason`, which makes `ctx.check_canceled()` raise. Then:
 
 - If the handler ends within the grace period, a return value counts as a success, and
   `outcome.classify` turns an error into a timeout, to which the retry policy applies.
+  Exceptions such as `Fail`, `Cancel`, and `Snooze` keep their usual effect.
 - Otherwise, an *exclusive* run, which has a concurrency or ordering key, is held until the
   thread returns. Its value or error is then treated in the same way.
 - The handler of any other run is abandoned, which also counts as a timeout. The thread
@@ -215,6 +216,7 @@ class HandlerCall:
         if reason is CancelReason.LOST and uses_thread and self._policy is not ClaimPolicy.RELEASE:
             self._policy = ClaimPolicy.KEEP
 
+        # The task of a `def` handler is not canceled, so that it can still deliver the thread's result.
         # Shields do not defer a suspension, because the handler requested it and its `await` never returns.
         if self.location is Location.LOOP and reason is not CancelReason.SUSPENDED:
             self._cancellation = Cancellation(task)
@@ -253,7 +255,9 @@ class HandlerCall:
             self._hold_or_abandon(task, keeps_claim=keeps_claim)
 
     def _hold_or_abandon(self, task: asyncio.Task[CallResult], *, keeps_claim: bool) -> None:
+        """Hold or abandon a handler whose task has outlasted the grace period."""
         # The task of a `def` handler has not been canceled, so slow middleware could still start the thread.
+        # Cancel it now, unless the run stays claimed for a result that the task has yet to deliver.
         is_outside_thread = self.location is Location.THREAD and not self.threads.calls
         awaits_result = keeps_claim and (self._policy is ClaimPolicy.KEEP or self._state is CallState.HELD)
         if is_outside_thread and not awaits_result:

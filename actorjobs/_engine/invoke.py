@@ -1,6 +1,7 @@
 """Call a handler with its tenant, dispatcher, and context.
 
-Coroutine functions run on the event loop, and plain functions run in a thread.
+Coroutine functions run on the event loop, and plain functions run in a thread. For
+timeouts and cancellation, see `handler_call`.
 """
 
 from __future__ import annotations

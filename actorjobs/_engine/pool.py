@@ -461,7 +461,7 @@ class Pool:
         self.load.settling -= 1
         self.load.settled += 1
         self.load.changed.set()
-        self.services.notifier.attempt_ended(self.queue)
+        self.services.notifier.attempt_ended(self.queue)  # With RabbitMQ, this leads to an acknowledgment.
 
     def _schedule_mailbox_check(self) -> None:
         check = partial(self._check_mailbox, self._runs_taken)

@@ -39,6 +39,7 @@ class ThreadCall(Generic[T]):
     def __init__(self) -> None:
         self.threads = current_threads.get() or AttemptThreads()
         self._state: Future[None] = Future()
+        """The function's progress. `cancel()` succeeds only if it has not started."""
         self._results: list[T] = []
 
     @property
@@ -47,7 +48,13 @@ class ThreadCall(Generic[T]):
         return self._state.cancelled()
 
     async def run(self, work: Callable[[], T], limiter: anyio.CapacityLimiter, *, shield: bool) -> T:
-        """Return the result of `work`, which must not raise. `shield` applies to anyio's scopes."""
+        """Return the result of `work`, which must not raise.
+
+        With `shield`, a canceled anyio scope does not end the wait for a started thread.
+
+        Raises:
+            asyncio.CancelledError: The caller was canceled. A started thread continues.
+        """
         self.threads.calls.add(self)
         # anyio 4.17 keeps its callable in a frame that an error's traceback refers to, so it must drop `self`.
         pending = [self._execute]
@@ -56,7 +63,9 @@ class ThreadCall(Generic[T]):
             await anyio.to_thread.run_sync(lambda: pending.pop()(work), abandon_on_cancel=True, limiter=limiter)
         except asyncio.CancelledError:
             is_scope_canceled = anyio.current_effective_deadline() == -math.inf
-            if not (shield and is_scope_canceled) or self._state.cancel():
+            if not (shield and is_scope_canceled):
+                raise
+            if self._state.cancel():  # The function will never start, so there is nothing to wait for.
                 raise
             with anyio.CancelScope(shield=True):
                 await self.wait()

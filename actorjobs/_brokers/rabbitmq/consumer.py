@@ -159,7 +159,7 @@ class QueueConsumer:
         self._ledger.pool_woke()
 
     def attempt_ended(self) -> None:
-        """Release a message for an attempt that has been settled."""
+        """Make `consume` acknowledge a message for an attempt that has been settled."""
         self.pace.attempt_ended()
         if self._pool_state is PoolState.WORKING:  # Otherwise, the message has just become surplus.
             self._ledger.attempt_ended()
@@ -173,7 +173,7 @@ class QueueConsumer:
         delivery.announced = attempt
         return True
 
-    # The reconciler's side
+    # The side of `DepthReconciler`, in `depth.py`
 
     @property
     def received(self) -> int:

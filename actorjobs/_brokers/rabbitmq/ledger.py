@@ -1,8 +1,9 @@
 """Decide which of a channel's messages to acknowledge, without I/O.
 
 The goal is to hold one unacknowledged message per run in flight. Messages are counted,
-not matched to runs, so the oldest always goes first. It is *dropped*, which means simply
-acknowledged, in these cases:
+not matched to runs, so the oldest is always *released* first. Releasing a message
+acknowledges it, and never requeues it. It is *dropped*, which means only acknowledged, in
+these cases:
 
 - An attempt has ended. This is the usual case.
 - `depth.py` has found stale messages in the queue.

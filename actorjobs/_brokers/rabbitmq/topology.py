@@ -11,9 +11,10 @@ The routing key encodes the delay in binary, in units of 100 ms. A notification 
 one queue for each set bit, and exchange-to-exchange bindings skip the unset bits. It
 arrives up to 200 ms early, and the worker then gets the exact due time from the store.
 
-For example, a delay of one second becomes 9 units, or 1001 in binary. The notification
-waits in `delay.03.800ms`, skips two levels, and waits in `delay.00.100ms`. The last
-exchange, `delay.out`, routes it to the work queue that the end of its key names.
+For example, a delay of one second is 10 units. One is subtracted so that the
+notification is early, which leaves 9, or 1001 in binary. The notification waits in
+`delay.03.800ms`, skips two levels, and waits in `delay.00.100ms`. The last exchange,
+`delay.out`, routes it to the work queue that the end of its key names.
 """
 
 from __future__ import annotations

@@ -177,7 +177,8 @@ class RunHandle(Generic[R_co]):
             reason: An explanation to store with the run.
             children: Whether to also cancel the runs that it has dispatched, at any
                 depth.
-            force: Whether to stop a durable run without letting it compensate.
+            force: Whether to stop a durable run without letting it compensate. It also
+                releases the keys of a run whose handler ignores its cancellation.
 
         Returns:
             A snapshot of the run after the request.

@@ -265,6 +265,9 @@ class _SharedOptions(TypedDict, total=False):
     timeout: Annotated[Duration | None, partial(seconds, positive=True)]
     """The time limit per attempt, up to 365 days. By default, there is no limit.
 
+    A `def` handler in a thread cannot be interrupted, so it should call
+    `ctx.check_canceled()` regularly. Otherwise, it may overlap its own retry.
+
     In a durable handler, the limit applies to each try of a step instead.
     """
     expires_in: Annotated[Duration | None, partial(seconds, positive=True)]
