@@ -13,7 +13,7 @@ from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.bulk import fetch_among
 from actorjobs._store.schema.columns import is_found
 from actorjobs._store.schema.tables import runs, steps
-from actorjobs._store.sql.rows import Row, follow_links, sanitize_row
+from actorjobs._store.sql.rows import Row, follow_links, read_json_column, sanitize_row
 
 IS_COMPENSATION = steps.c.kind == StepKind.COMPENSATION.value
 HAS_COMPENSATED = is_found(select(steps.c.name).where(steps.c.run_id == runs.c.id, IS_COMPENSATION))
@@ -103,8 +103,10 @@ def _find_origin(journal: Mapping[str, Row], relatives: Mapping[str, Row], child
     if origin := journal.get(EffectKey.parse(key).step):
         return origin
     for entry in journal.values():
-        if entry["kind"] == StepKind.DISPATCH and original["id"] in (entry["result"] or ""):
-            return entry
+        if entry["kind"] == StepKind.DISPATCH:
+            recorded = read_json_column(entry, "result", list, [])  # The child's ID, and whether it already existed.
+            if recorded and recorded[0] == original["id"]:
+                return entry
     if key.startswith(GENERATED_KEY):
         return None
     # A key of the caller's own does not name the step, so find the step that was running. A tie favors a compensation.
