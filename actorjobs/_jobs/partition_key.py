@@ -74,7 +74,7 @@ class PartitionKey(NamedTuple):
     """Whether claims skip the run, because an earlier run of its order blocks it."""
 
     @staticmethod
-    @lru_cache(65536)
+    @lru_cache(16_384)  # Dispatches also fill the cache, so it must stay small in a web process.
     def parse(text: str) -> PartitionKey:
         """Parse the stored form. An unpartitioned run has no keys."""
         head, *parts = text.removeprefix(PARKED).split(SEPARATOR)
