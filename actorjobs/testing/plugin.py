@@ -53,6 +53,7 @@ def job_harness(tmp_path: Path) -> Callable[..., JobHarness]:
     from actorjobs.testing.harness import JobHarness
 
     def make(*jobs: Any, **options: Any) -> JobHarness:
-        return JobHarness(*jobs, **{"store": f"sqlite:///{tmp_path}/jobs.db", **options})
+        options.setdefault("store", f"sqlite:///{tmp_path}/jobs.db")
+        return JobHarness(*jobs, **options)
 
     return make

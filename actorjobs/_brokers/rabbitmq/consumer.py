@@ -260,13 +260,13 @@ class QueueConsumer:
 
     async def _update_prefetch(self, subscription: Subscription) -> None:
         """Replace the AMQP consumer if the current mode needs another prefetch count."""
-        match self._mode:
-            case Mode.NORMAL:
-                prefetch = self._load.concurrency
-            case Mode.FAST | Mode.DRAINING:
-                prefetch = max(FAST_PREFETCH, 3 * self._load.concurrency)
-            case Mode.STOPPING:
-                prefetch = 0
+        mode = self._mode
+        if mode is Mode.STOPPING:
+            prefetch = 0
+        elif mode in (Mode.FAST, Mode.DRAINING):
+            prefetch = max(FAST_PREFETCH, 3 * self._load.concurrency)
+        else:
+            prefetch = self._load.concurrency
         if prefetch == subscription.prefetch:
             return
         previous_tag = subscription.consumer_tag

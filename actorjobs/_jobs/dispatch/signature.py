@@ -86,7 +86,8 @@ class JobSignature:
     validated: ValidationCache = field(init=False, repr=False, default_factory=ValidationCache)
 
     def __post_init__(self) -> None:
-        template = {"queue": DEFAULT_QUEUE, "priority": DEFAULT_PRIORITY, **envelope_fields(self.declared)}
+        template: dict[str, Any] = {"queue": DEFAULT_QUEUE, "priority": DEFAULT_PRIORITY}
+        template.update(envelope_fields(self.declared))
         check_keep_latest(self, template.get("unique"))
         template["job"] = self.name
         template.pop("timeout", None)  # In an envelope, it would override the timeout of the deployed code.
