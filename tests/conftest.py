@@ -187,11 +187,11 @@ def without_garbage(request: pytest.FixtureRequest) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def restore_log_level() -> Iterator[None]:
-    """Undo the log level that a command sets when it runs in the test process."""
-    logger = logging.getLogger("actorjobs")
-    level = logger.level
+    """Undo the log levels that a command sets when it runs in the test process."""
+    levels = {logger: logger.level for logger in (logging.root, logging.getLogger("actorjobs"))}
     yield
-    logger.setLevel(level)
+    for logger, level in levels.items():
+        logger.setLevel(level)
 
 
 def _add_markers(item: pytest.Item) -> None:
