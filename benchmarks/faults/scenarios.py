@@ -70,6 +70,8 @@ class Round:
 async def _lead_in(cell: Cell) -> None:
     await cell.start_long_jobs()
     await cell.send_jobs(20)
+    if any(len(cell.history.executions(job)) > 1 for job in cell.long_jobs):
+        raise RuntimeError("A long job restarted before the fault, probably for lack of CPU time. Lower --parallel.")
 
 
 async def _observe(cell: Cell, *, since: float, ended_at: float) -> None:
