@@ -30,10 +30,12 @@ The return of a retry:
     3. The notification waits in one TTL queue per set bit of the delay. Dead-letter
        exchanges move it to the next TTL queue, and finally to the work queue.
     4. `QueueConsumer` receives it slightly early and wakes the pool, which claims the
-       run from the store once it is due.
+       run from the store once it is due. If the pool is idle until then, the
+       notification is acknowledged as surplus before the retry starts.
 
-    A backoff under 200 ms skips the TTL queues. Workers also poll the store, which
-    covers a lost notification and a backoff of more than 29 hours.
+    A backoff under 200 ms skips the TTL queues. For a backoff of up to one second, the
+    worker that recorded the failure also sets a timer. Workers poll the store too,
+    which covers a lost notification and a backoff of more than 29 hours.
 
 Modules:
     notifier: Assemble the other modules into a `Notifier`. Start reading here.
