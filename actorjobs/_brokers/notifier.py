@@ -182,8 +182,6 @@ class Notifier:
         self._listening = AsyncExitStack()
         self._is_listening = False
         self._poll_seconds = POLL_SECONDS
-        self._notify_via_store = True
-        """Whether to notify other processes through the store."""
         self._listener_error: OnError = lambda: None
         self.listener = Listener()
         self._polled_at = -math.inf
@@ -232,7 +230,7 @@ class Notifier:
 
     async def open(self) -> None:
         """Start publishing notifications, without waiting for a connection."""
-        self._store.dispatches.notifies_on_insert = self._notify_via_store
+        self._store.dispatches.notifies_on_insert = True
 
     async def close(self) -> None:
         """Stop publishing notifications."""
@@ -308,8 +306,12 @@ class Notifier:
                 woken.set()
             else:
                 self._clock.call_later(delay + DUE_MARGIN_SECONDS, woken.set)
-        if delay <= 0 and self._notify_via_store:
+        if delay <= 0 and self._should_notify_via_store(queue):
             self._store.notify(queue, len(attempts))
+
+    def _should_notify_via_store(self, queue: str) -> bool:
+        """Return `True` if other processes need the store to notify them of a queue's runs."""
+        return True
 
     def attempt_ended(self, queue: str) -> None:
         """Report that a pool in this process has settled an attempt.
@@ -509,7 +511,12 @@ class InProcessNotifier(Notifier):
     def __init__(self, *, store: Store, clock: Clock, random: Random) -> None:
         super().__init__(store=store, clock=clock, random=random)
         self._poll_seconds = math.inf
-        self._notify_via_store = False
+
+    async def open(self) -> None:
+        """Do nothing, because an insert has no other process to notify."""
+
+    def _should_notify_via_store(self, queue: str) -> bool:
+        return False
 
     async def _listen_to_store(self) -> None:
         pass

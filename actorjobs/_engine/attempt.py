@@ -107,8 +107,9 @@ class RunningAttempt:
         """The time from which the job's deadline counts, which the `ContextFactory` may set."""
         self.slot = slot
         self.call = HandlerCall(claim, slot.loan or _NO_LOAN, clock)
-        traceparent = None if span is None else span.traceparent
-        if not traceparent:
+        if span is not None and span.traceparent:
+            traceparent = span.traceparent
+        else:
             traceparent = claim.current_traceparent or new_traceparent()
         self.traceparent = traceparent
         """The context for outgoing calls. An attempt without a span passes on the run's."""

@@ -142,7 +142,8 @@ class DispatchPipeline:
         if commit is None:
             commit = partial(self._commit, tx=tx)
         # The fast path applies only if nothing inspects individual payloads or creates a span per run.
-        inspects_each = self._middleware or self._authorize or services.registry.partitions.has_any or self._is_tracing
+        has_hooks = bool(self._middleware) or self._authorize is not None
+        inspects_each = has_hooks or services.registry.partitions.has_any or self._is_tracing
         if isinstance(envelopes, Envelopes) and not inspects_each:
             return await commit(map_envelopes(envelopes, self._complete))
         envelopes = list(envelopes)

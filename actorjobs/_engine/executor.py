@@ -22,7 +22,7 @@ from actorjobs._engine.attempt import RunningAttempt, Slot
 from actorjobs._engine.extensions import ContextFactory, Runner
 from actorjobs._engine.group_commit import RETRY_DELAY
 from actorjobs._engine.invoke import InProcessRunner
-from actorjobs._engine.outcome import RetryBudget, classify, failed, postponed
+from actorjobs._engine.outcome import RetryBudget, classify, permanent_failure, postponed
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import Signal, get_internals
 from actorjobs._jobs.definition import Definition
@@ -310,7 +310,7 @@ def classify_internal_error(claim: Claim, error: Exception) -> AttemptResult:
     if not isinstance(error, UnknownJob | PayloadInvalid):
         # An internal error or a corrupt row. Fail the run: releasing it would retry forever.
         logger.error("Failed to perform run %s (%s)", claim.run_id, claim.job, exc_info=error)
-    return failed(error)
+    return permanent_failure(error)
 
 
 async def previous_attempt(services: Services, claim: Claim) -> PreviousAttempt | None:

@@ -451,5 +451,7 @@ class GroupCommitWriter:
 def _without_content(settlement: Settlement, error: ValueRejected) -> Settlement:
     """Return the settlement without the result, error, or log that the database rejected."""
     rejection = ErrorInfo(name="ResultInvalid", message=str(error))
-    decision = replace(settlement.decision, reason=settlement.decision.reason or RESULT_REJECTED)
+    decision = settlement.decision
+    if not decision.reason:
+        decision = replace(decision, reason=RESULT_REJECTED)
     return replace(settlement, decision=decision, result=None, error=rejection, log=None)

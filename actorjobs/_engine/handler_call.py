@@ -216,13 +216,15 @@ class HandlerCall:
         if reason is CancelReason.LOST and uses_thread and self._policy is not ClaimPolicy.RELEASE:
             self._policy = ClaimPolicy.KEEP
 
-        # The task of a `def` handler is not canceled, so that it can still deliver the thread's result.
-        # Shields do not defer a suspension, because the handler requested it and its `await` never returns.
-        if self.location is Location.LOOP and reason is not CancelReason.SUSPENDED:
+        if self.location is Location.THREAD:
+            pass  # The task is not canceled, so that it can still deliver the thread's result.
+        elif self.location is Location.PROCESS:
+            task.cancel()
+        elif reason is CancelReason.SUSPENDED:
+            task.cancel()  # A shield must not defer a suspension, because the handler's `await` never returns.
+        else:
             self._cancellation = Cancellation(task)
             self._cancellation.request()
-        elif self.location is not Location.THREAD:
-            task.cancel()
 
         self.start_timer(CANCEL_GRACE_SECONDS, self.end_grace)
         supervisor = get_internals(self._ctx).supervisor

@@ -60,11 +60,14 @@ class RetryBudget:
     elapsed: float
     may_restart_actor: bool = False
 
-    def after(self, error: BaseException, outcome: Outcome = Outcome.FAILED) -> AttemptResult:
-        """Return the result for `error`: a delayed retry or a permanent failure."""
+    def classify_failure(self, error: BaseException, outcome: Outcome = Outcome.FAILED) -> AttemptResult:
+        """Return the result for `error`: a delayed retry or a permanent failure.
+
+        The limit on attempts is applied later, by `lifecycle.decide`.
+        """
         failures = self.failures + 1
         if not self.retry.allows(error):
-            return failed(error, outcome)
+            return permanent_failure(error, outcome)
         delay = self.backoff_override(failures, error)
         if delay is None:
             delay = self.retry.delay(failures, error, self.random)
@@ -73,11 +76,11 @@ class RetryBudget:
     def retry_in(self, delay: float, error: BaseException, outcome: Outcome = Outcome.FAILED) -> AttemptResult:
         """Return the result for a retry after `delay`, unless it would exceed `max_elapsed`."""
         if exceeds_max_elapsed(self.retry, self.elapsed, delay):
-            return replace(failed(error, outcome), is_exhausted=True)
+            return replace(permanent_failure(error, outcome), is_exhausted=True)
         return AttemptResult(outcome=outcome, delay=delay, error=truncate_error(error))
 
 
-def failed(error: BaseException, outcome: Outcome = Outcome.FAILED) -> AttemptResult:
+def permanent_failure(error: BaseException, outcome: Outcome = Outcome.FAILED) -> AttemptResult:
     """Return the result for a permanent failure."""
     return AttemptResult(outcome=outcome, permanent=True, error=truncate_error(error))
 
@@ -121,7 +124,7 @@ def classify_with_traceback(error: BaseException, reason: CancelReason | None, b
         case Cancel():
             return AttemptResult(outcome=Outcome.CANCELED, error=truncate_error(error))
         case Fail() | PayloadInvalid() | ContinueAsNew():
-            return failed(error)
+            return permanent_failure(error)
         case UncountedFailure() if reason is not CancelReason.CANCELED:
             cause = truncate_error(error.__cause__ or error)
             return AttemptResult(outcome=Outcome.FAILED, delay=error.delay, counts=False, error=cause)
@@ -136,9 +139,10 @@ def classify_with_traceback(error: BaseException, reason: CancelReason | None, b
         case RetryLater():
             return budget.retry_in(error.delay, error)
         case asyncio.CancelledError():
-            return budget.after(UnexpectedCancellation("The handler raised CancelledError but was not canceled."))
+            unexpected = UnexpectedCancellation("The handler raised CancelledError but was not canceled.")
+            return budget.classify_failure(unexpected)
         case _:
-            return budget.after(error)
+            return budget.classify_failure(error)
 
 
 def _classify_canceled(reason: CancelReason, error: BaseException, budget: RetryBudget) -> AttemptResult:
@@ -161,7 +165,7 @@ def _classify_canceled(reason: CancelReason, error: BaseException, budget: Retry
                 error_info = truncate_error(LeaseLost(message))
             return AttemptResult(outcome=Outcome.INTERRUPTED, error=error_info)
         case CancelReason.TIMEOUT:
-            return budget.after(to_timeout(error), Outcome.TIMED_OUT)
+            return budget.classify_failure(to_timeout(error), Outcome.TIMED_OUT)
 
 
 def _unwrap_flow_control(error: BaseException) -> BaseException:

@@ -643,7 +643,7 @@ class Runtime(DispatchMixin, Dispatcher):
         return load_settings(**self._get_overrides())
 
     def _get_overrides(self) -> Mapping[str, object]:
-        """Return the settings that take precedence over the environment."""
+        """Return the settings that take precedence over the environment. Django overrides this."""
         return self._setting_overrides
 
     @property
@@ -866,7 +866,7 @@ class Runtime(DispatchMixin, Dispatcher):
 
     @property
     def _blocking_client(self) -> Client:
-        """Like `_client`, for a call that runs in the caller's thread."""
+        """Like `_client`, for a call that runs in the caller's thread. Django overrides this."""
         return self._require_session()
 
     @property

@@ -159,18 +159,21 @@ class QueueConsumer:
         self._ledger.pool_woke()
 
     def attempt_ended(self) -> None:
-        """Make `consume` acknowledge a message for an attempt that has been settled."""
+        """Make `consume` acknowledge a message for an attempt that has been settled.
+
+        If the pool is idle, the ledger needs no count, because it releases every surplus message.
+        """
         self.pace.attempt_ended()
-        if self._pool_state is PoolState.WORKING:  # Otherwise, the message has just become surplus.
+        if self._pool_state is PoolState.WORKING:
             self._ledger.attempt_ended()
         self._changed.set()
 
-    def hold_for(self, attempt: NextAttempt) -> bool:
+    def reuse_job_message(self, attempt: NextAttempt) -> bool:
         """Keep the run's job message as its notification. Return `False` if it has none."""
         delivery = self._ledger.recording.pop(attempt.run_id, None)
         if delivery is None:
             return False
-        delivery.announced = attempt
+        delivery.pending_attempt = attempt
         return True
 
     # The side of `DepthReconciler`, in `depth.py`
@@ -366,9 +369,9 @@ class QueueConsumer:
     async def _process_job(self, delivery: Delivery, message: DeliveredMessage) -> None:
         """Record or reject a job message, and then acknowledge it unless it stays held.
 
-        Recording a due run calls `hold_for`, by way of `RabbitNotifier.notify`. If that
-        call finds the message, the message becomes the run's notification. This method
-        then sets `delivery.attempt`, and leaves the acknowledgment to the ledger.
+        Recording a due run calls `reuse_job_message`, by way of `RabbitNotifier.notify`.
+        If that call finds the message, the message becomes the run's notification. This
+        method then sets `delivery.attempt`, and leaves the acknowledgment to the ledger.
         """
         job = read_job_message(message)
         ledger = self._ledger  # The channel and its ledger may be replaced during the recording.
@@ -380,8 +383,8 @@ class QueueConsumer:
             if ledger.recording.get(job.run_id) is delivery:
                 del ledger.recording[job.run_id]
         # A rejected message may share its run ID with the message that created the run.
-        if disposition == "recorded" and delivery.announced is not None:
-            delivery.attempt = delivery.announced
+        if disposition == "recorded" and delivery.pending_attempt is not None:
+            delivery.attempt = delivery.pending_attempt
             return
         channel = message.channel
         with suppress(BrokerUnavailable, ChannelRejected):

@@ -44,7 +44,7 @@ class Delivery:
     received_at: float
     attempt: NextAttempt | None = None
     """The attempt that the message names, or `None` until its job has been recorded."""
-    announced: NextAttempt | None = None
+    pending_attempt: NextAttempt | None = None
     """The attempt that became due under the job's run ID while it was being recorded."""
 
 
@@ -123,7 +123,7 @@ class Ledger:
             elif self.to_replace:
                 self.to_replace -= 1
                 replacements.append(oldest.attempt)
-            elif self._is_outdated(oldest, needed=needed, stopping=stopping, canceled_tag=canceled_tag, now=now):
+            elif self._should_replace(oldest, needed=needed, stopping=stopping, canceled_tag=canceled_tag, now=now):
                 replacements.append(oldest.attempt)
             else:
                 break
@@ -135,8 +135,8 @@ class Ledger:
                 self._before_idle -= 1
         return tags, replacements
 
-    def _is_outdated(self, oldest: Delivery, *, needed: int, stopping: bool, canceled_tag: int, now: float) -> bool:
-        """Return `True` if the oldest message should go back to the queue."""
+    def _should_replace(self, oldest: Delivery, *, needed: int, stopping: bool, canceled_tag: int, now: float) -> bool:
+        """Return `True` if the oldest message should be acknowledged and published again."""
         if now - oldest.received_at > MAX_HOLD_SECONDS:
             return True
         if stopping:

@@ -202,13 +202,15 @@ class RabbitNotifier(Notifier):
         else:
             unannounced: list[NextAttempt] = []
             for attempt in attempts:
-                has_job_message = consumer.hold_for(attempt)
+                has_job_message = consumer.reuse_job_message(attempt)
                 if not has_job_message:
                     unannounced.append(attempt)
             # A fast pool would finish the runs before separate messages could show them.
             self._publisher.announce(unannounced, share=consumer.pace.is_fast or is_restricted)
-        self._notify_via_store = not self._publisher.is_ready(queue)
         super().notify(queue, attempts, delay)
+
+    def _should_notify_via_store(self, queue: str) -> bool:
+        return not self._publisher.is_ready(queue)
 
     def attempt_ended(self, queue: str) -> None:
         self._consumers[queue].attempt_ended()

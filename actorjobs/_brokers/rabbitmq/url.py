@@ -116,7 +116,7 @@ def parse_broker_url(text: str) -> BrokerUrl:
 
 
 def _get_target(url: BrokerUrl) -> dict[str, object]:
-    options = {name: None if name in FILES else value for name, value in url.options.items()}
+    options = {name: (None if name in FILES else value) for name, value in url.options.items()}
     return {"scheme": url.scheme, "hosts": set(url.hosts), "virtual host": url.vhost, "options": options}
 
 

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from actorjobs import _codec as codec
 from actorjobs._engine.invoke import handle
-from actorjobs._engine.outcome import CallResult, RetryBudget, classify, classify_each, failed
+from actorjobs._engine.outcome import CallResult, RetryBudget, classify, classify_each, permanent_failure
 from actorjobs._imports import CLIENT_MODULES, HANDLER_MODULES, import_object, preload
 from actorjobs._isolation import child_guard
 from actorjobs._isolation.child.main_thread import MainThread
@@ -180,7 +180,7 @@ class Child:
         except Exception as error:
             logger.exception("Failed to perform run %s", message["claim"]["run_id"])
             self._should_recycle |= is_resource_error(error)
-            result = failed(error)
+            result = permanent_failure(error)
         self._should_recycle |= self._limits.is_near_limit()
         self._pipe.send(
             {**encode_result_message(result), "run": message["run"], "should_recycle": self._should_recycle}
