@@ -311,7 +311,7 @@ class _WorkerProcess:
         self._stop.set()
         if not self._is_signaled:
             self._is_signaled = True
-            logger.info("Shutting down: grace period is %g s; signal again to exit immediately", self._grace)
+            logger.info("Shutting down: grace period is %g s; signal again to skip it", self._grace)
         elif not has_parent:  # The same signal may come from both the parent and a process manager.
             self._force_stop()
 
