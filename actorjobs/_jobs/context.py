@@ -34,6 +34,7 @@ from actorjobs._jobs.dispatch.routing import effect_scope, running_handler
 from actorjobs._jobs.logs import JOB_LOGGER, KeepLogs, LogSink, format_record, get_exc_info
 from actorjobs._jobs.options.spec import Options
 from actorjobs._jobs.sessions import require_commit
+from actorjobs._model.batch_key import BatchKey
 from actorjobs._model.journal import EffectKey
 from actorjobs._model.run import (
     CancelReason,
@@ -504,7 +505,8 @@ def next_batch_key(context: JobContext[Any], identity: str) -> str:
     if context._batches is None:
         context._batches = Counter()
     context._batches[identity] += 1
-    return f"{context.run_id}:{context._batches[identity]}:{sha256(identity.encode()).hexdigest()[:16]}"
+    digest = sha256(identity.encode()).hexdigest()[:16]
+    return str(BatchKey(context.run_id, f"{context._batches[identity]}:{digest}"))
 
 
 class JobLogger(logging.LoggerAdapter[logging.Logger]):

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, Protocol
 
 import orjson
 
+from actorjobs._model.batch_key import BatchKey
 from actorjobs._model.lifecycle import is_result_rejected
 from actorjobs._model.run import NIL_ID, ErrorInfo, RunState, describe_state, is_run_id
 from actorjobs._support.validation import normalize_name, normalize_tenant, set_fields
@@ -361,8 +362,10 @@ class EffectKey(NamedTuple):
     @property
     def batch_key(self) -> str:
         """The form for a batch, whose key must start with the ID of its owner."""
-        key = f"{self.owner}:{self.step}:{self.digest}:{self.number}"
-        return f"{key}:{self.checkpoint}" if self.checkpoint else key
+        suffix = f"{self.step}:{self.digest}:{self.number}"
+        if self.checkpoint:
+            suffix += f":{self.checkpoint}"
+        return str(BatchKey(self.owner, suffix))
 
     @property
     def step_prefix(self) -> str:

@@ -257,7 +257,7 @@ class Runtime(DispatchMixin, Dispatcher):
 
     def _reset_after_fork(self) -> None:
         """Mark the runtime as closed after a fork, so that the child can reopen it."""
-        session = self._opened or self._closing
+        session = self._current_session
         if session is not None:
             _inherited_sessions.append(session)
             self._opened = None
@@ -459,7 +459,7 @@ class Runtime(DispatchMixin, Dispatcher):
         Running handlers are canceled immediately and their runs are released. This
         method does not start a shutdown, so use it together with `close()`.
         """
-        session = self._opened or self._closing
+        session = self._current_session
         if session is not None:
             session.force_stop.set()
 
@@ -854,6 +854,13 @@ class Runtime(DispatchMixin, Dispatcher):
         return f"<Runtime {state}, {plural(len(self._registry.names), 'job')}, queues {sorted(self._registry.queues)}>"
 
     @property
+    def _current_session(self) -> RuntimeSession | None:
+        """The session that is opening, open, or closing."""
+        if self._opened is not None:
+            return self._opened
+        return self._closing
+
+    @property
     def _handle_source(self) -> Dispatcher:
         """The dispatcher that has the runs that this runtime accepts for the calling code."""
         parent = self._find_parent()
@@ -889,7 +896,7 @@ class Runtime(DispatchMixin, Dispatcher):
         if self._loop_thread is None and find_running_loop() is None:
             for open_on_demand in runtime_openers:
                 open_on_demand(self)
-        session = self._opened or self._closing
+        session = self._current_session
         if session is None:
             raise NoRuntime(f"This runtime is not open. {how_to_open()}")
         return session

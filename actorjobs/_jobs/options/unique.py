@@ -15,6 +15,7 @@ import orjson
 
 from actorjobs._codec import decode, encode
 from actorjobs._model.run import Envelope
+from actorjobs._model.unique_digest import HASH_LENGTH, DigestKind, UniqueDigest
 from actorjobs._support.clock import Duration, seconds
 from actorjobs._support.validation import check_choice, check_fields, normalize_name, set_fields
 from actorjobs.errors import InvalidOption, describe
@@ -23,9 +24,6 @@ While: TypeAlias = Literal["active", "queued"]
 """The period in which a run holds its unique key. See `Unique`."""
 OnConflict: TypeAlias = Literal["return", "raise", "replace"]
 """The behavior of a dispatch that finds a duplicate. See `Unique`."""
-
-HASH_LENGTH: Final = 40
-"""The length of the part of a digest that depends on the payload."""
 
 _MAX_PERIOD: Final = 366 * 86400.0
 _MAX_FIELDS: Final = 20
@@ -187,9 +185,8 @@ def payload_digest(config: Mapping[str, Any], version: int, payload: Any, constr
         constructor_args: The constructor arguments as JSON values.
 
     Returns:
-        40 characters followed by `p` (with `period`), `q` (`while_="queued"`), or
-        `w` (`while_="active"`). With `period`, the store appends the number of the
-        current window, based on the database's clock.
+        The text of a `UniqueDigest`. With `period`, the store adds the number of the
+        current period, based on the database's clock.
 
     Raises:
         InvalidOption: `by` refers to an unknown field.
@@ -200,14 +197,15 @@ def payload_digest(config: Mapping[str, Any], version: int, payload: Any, constr
     compared = decode(encode(_compared_values(rule, payload, constructor_args)))
     content = orjson.dumps(compared, option=orjson.OPT_SORT_KEYS)
     if rule.period is not None:
-        kind = "p"
+        kind = DigestKind.PERIOD
     elif rule.while_ == "queued":
-        kind = "q"
+        kind = DigestKind.QUEUED
     else:
-        kind = "w"
+        kind = DigestKind.ACTIVE
     # Equal payloads of two versions may mean different work. Only the fields in `by` keep their meaning.
     prefix = f"v{version:08x}" if rule.by is None and version > 1 else ""
-    return prefix + sha256(content).hexdigest()[len(prefix) : HASH_LENGTH] + kind
+    payload_hash = prefix + sha256(content).hexdigest()[len(prefix) : HASH_LENGTH]
+    return str(UniqueDigest(payload_hash, kind))
 
 
 def _compared_values(rule: Unique, payload: Any, constructor_args: Mapping[str, Any]) -> Any:

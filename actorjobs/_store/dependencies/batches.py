@@ -42,6 +42,7 @@ from sqlalchemy import (
 
 from actorjobs._codec import encode
 from actorjobs._codec.encryption import check_decrypted, is_encrypted
+from actorjobs._model.batch_key import OWNER_LENGTH, BatchKey
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import (
     BLOCKED_UNTIL,
@@ -95,7 +96,7 @@ def with_callbacks(batch_ids: Iterable[str]) -> list[str]:
 LIVE = sorted({RunState.RUNNING, *WAITING})
 FAILED = sorted(TERMINAL - {RunState.SUCCEEDED})
 
-RUN_ID_LENGTH = 36
+_KEY_OWNER = func.substr(batches.c.key, 1, OWNER_LENGTH, type_=String)
 
 BatchAction: TypeAlias = BatchState | Literal["then", "catch", "finally"]
 """A batch's next action: the state to finish in, or the callbacks to dispatch."""
@@ -128,7 +129,7 @@ class BatchStore(Repository):
         existing = None if key is None else connection.execute(query).first()
         # A handler's batch may have a different parent, because the handler's run may
         # have moved to another batch since.
-        filler_id = key[:RUN_ID_LENGTH] if key is not None and is_run_id(key[:RUN_ID_LENGTH]) else None
+        filler_id = BatchKey.find_owner(key)
         if existing is not None and existing.parent != parent and filler_id is None:
             raise RunStateConflict(
                 f"Batch {existing.id} has the same name and key but a different parent. Use another key."
@@ -341,7 +342,7 @@ class BatchStore(Repository):
     ) -> Sequence[Envelope]:
         """Return the callbacks of a run's batches that have this job in another version."""
         context = self._context
-        conditions = batches.c.namespace == context.namespace, batches.c.key.between(f"{run_id}:", f"{run_id}:~")
+        conditions = batches.c.namespace == context.namespace, batches.c.key.between(*BatchKey.bounds(run_id))
         rows = context.fetch_all(connection, select(batches).where(*conditions, batches.c.name == name))
         stored = [row[f"{kind}_calls"] or CALLED for row in rows for kind in CALLBACKS]
         check_decrypted(*stored)
@@ -358,7 +359,7 @@ class BatchStore(Repository):
 
         The result is `None` if the run was not filling a batch at that time.
         """
-        conditions = batches.c.namespace == self._context.namespace, batches.c.key.between(f"{run_id}:", f"{run_id}:~")
+        conditions = batches.c.namespace == self._context.namespace, batches.c.key.between(*BatchKey.bounds(run_id))
         was_filling = batches.c.created_at <= at, or_(batches.c.sealed_at.is_(None), batches.c.sealed_at > at)
         query = select(batches.c.created_at).where(*conditions, *was_filling, batches.c.canceled_at.is_(None))
         return connection.execute(query.order_by(batches.c.created_at).limit(1)).scalar()
@@ -499,7 +500,7 @@ _IS_ABANDONED = and_(
 )
 """The SQL condition that a batch is unsealed but the run filling it has finished.
 
-See `ContextInternals.next_batch_key`.
+See `next_batch_key` in `_jobs/context.py`.
 """
 _IS_CLOSED = or_(batches.c.sealed_at.is_not(None), batches.c.canceled_at.is_not(None), _IS_ABANDONED)
 _IS_BUSY = or_(
@@ -714,13 +715,14 @@ def transfer_batches(context: StoreContext, connection: Connection, new_ids: Map
     """
     if not new_ids:
         return
-    within = batches.c.key.between(f"{min(new_ids)}:", f"{max(new_ids)}:~")  # The range lets the query use the index.
+    within = batches.c.key.between(*BatchKey.bounds(*new_ids))  # The range lets the query use the index.
     query = select(batches.c.id, batches.c.key).where(batches.c.namespace == context.namespace, within)
-    prefix = func.substr(batches.c.key, 1, RUN_ID_LENGTH + 1)
+    prefix = func.substr(batches.c.key, 1, OWNER_LENGTH + 1)
     changes: list[Change] = []
-    for row in fetch_among(connection, query, prefix, (f"{old_id}:" for old_id in new_ids)):
-        old_id, _, rest = row["key"].partition(":")
-        changes.append(({"id": row["id"]}, {"key": f"{new_ids[old_id]}:{rest}", "filler_id": new_ids[old_id]}))
+    for row in fetch_among(connection, query, prefix, (str(BatchKey(old_id)) for old_id in new_ids)):
+        old = BatchKey.parse(row["key"])
+        new = BatchKey(new_ids[old.owner], old.suffix)
+        changes.append(({"id": row["id"]}, {"key": str(new), "filler_id": new.owner}))
     update_rows(connection, batches, changes)
 
 
@@ -737,7 +739,7 @@ def detach_batches(connection: Connection, ids: Sequence[str]) -> None:
 
     If a handler repeats the steps that created these batches, it gets new batches.
     """
-    key = func.substr(batches.c.key, 1, RUN_ID_LENGTH, type_=String) + literal(":") + _BATCH_TEXT
+    key = _KEY_OWNER + literal(":") + _BATCH_TEXT
     connection.execute(update(batches).where(among(batches.c.id, ids)).values(key=key, parent=None))
 
 
@@ -746,10 +748,11 @@ def seal_abandoned_batches(context: StoreContext, connection: Connection, run_id
 
     The batches continue with the runs that they already have.
     """
-    within = batches.c.key.between(min(run_ids), f"{max(run_ids)}:~")  # The range lets the query use the index.
+    # The range lets the query use the index. A key that the application chose may be only the run's ID.
+    _, last_key = BatchKey.bounds(*run_ids)
+    within = batches.c.key.between(min(run_ids), last_key)
     query = select(batches.c.id).where(batches.c.namespace == context.namespace, within, batches.c.sealed_at.is_(None))
-    prefix = func.substr(batches.c.key, 1, RUN_ID_LENGTH)
-    if unsealed := [row["id"] for row in fetch_among(connection, query, prefix, run_ids)]:
+    if unsealed := [row["id"] for row in fetch_among(connection, query, _KEY_OWNER, run_ids)]:
         values = {"sealed_at": context.now(connection), "state": BatchState.RUNNING.value}
         connection.execute(update(batches).where(among(batches.c.id, unsealed)).values(**values))
         resume_batches(connection, unsealed)

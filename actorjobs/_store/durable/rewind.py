@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import ColumnElement, Connection, insert, select, update
 
 from actorjobs._codec.encryption import check_decrypted
+from actorjobs._model.batch_key import BatchKey
 from actorjobs._model.journal import (
     GENERATED_KEY,
     STEP_KINDS,
@@ -343,7 +344,7 @@ def _release_keys(connection: Connection, run_id: str, names: Sequence[str]) -> 
             "compensated. Recover that run, and then retry this one."
         )
     update_runs(connection, {child_id: {"idempotency_key": None} for child_id in released})
-    of_run = batches.c.namespace == run.namespace, batches.c.key.between(f"{run_id}:", f"{run_id}:~")
+    of_run = batches.c.namespace == run.namespace, batches.c.key.between(*BatchKey.bounds(run_id))
     created = connection.execute(select(batches.c.id, batches.c.key).where(*of_run))
     if batch_ids := [batch_id for batch_id, key in created if is_released(key)]:
         detach_batches(connection, batch_ids)

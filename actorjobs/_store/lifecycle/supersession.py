@@ -16,10 +16,10 @@ from operator import itemgetter
 from sqlalchemy import Boolean, Connection, literal_column, select, tuple_
 from sqlalchemy.exc import IntegrityError
 
-from actorjobs._jobs.options.unique import HASH_LENGTH
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import RunState
+from actorjobs._model.unique_digest import DigestKind, UniqueDigest
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.successors import KEY_COLUMNS, find_current_holders, transfer_relations
 from actorjobs._store.run_locks import is_owned, lock_runs
@@ -44,7 +44,7 @@ _dispatch_order = itemgetter("inserted_at", "id")
 
 def is_released_at_start(digest: str | None) -> bool:
     """Return `True` for the digest of a run that is unique only while queued."""
-    return digest is not None and digest[HASH_LENGTH : HASH_LENGTH + 1] not in ("w", "p")
+    return digest is not None and UniqueDigest.parse(digest).is_released_at_start
 
 
 def keeps_latest(row: Row) -> bool:
@@ -59,12 +59,14 @@ def keeps_latest(row: Row) -> bool:
 
 def _key_range(row: Row) -> KeyRange:
     """Return the range of a run's duplicates, which ends with the key of the waiting one."""
-    prefix = row["unique_digest"][:HASH_LENGTH]
-    return KeyRange(row["tenant"], row["job"], f"{prefix}0", f"{prefix}q")
+    payload_hash = UniqueDigest.parse(row["unique_digest"]).hash
+    first = UniqueDigest(payload_hash, "0")  # No run ID sorts before this.
+    waiting = UniqueDigest(payload_hash, DigestKind.QUEUED)
+    return KeyRange(row["tenant"], row["job"], str(first), str(waiting))
 
 
 def _holds_key(row: Row) -> bool:
-    return bool(row["unique_digest"].endswith("q"))
+    return UniqueDigest.parse(row["unique_digest"]).holder == DigestKind.QUEUED
 
 
 def _has_started(row: Row) -> bool:

@@ -280,7 +280,7 @@ WHERE namespace = :ns AND queue = :queue AND {WAITING_SQL}
         sql = f"SELECT id, partition_key FROM actorjobs_runs WHERE {syntax.in_ids} {syntax.skip_locked}"
         rows = connection.execute(statement(syntax, sql), {"ids": syntax.pack_ids(run_ids)})
         locked = [read_id(row[0]) for row in rows if PartitionKey.parse(row[1]).is_parked]
-        return self._update(connection, locked, "partition_key = substr(partition_key, 2)")
+        return self._update(connection, locked, f"partition_key = substr(partition_key, {len(PARKED) + 1})")
 
     def _update(self, connection: Connection, run_ids: Collection[str], assignment: str) -> bool:
         """Update locked runs, and return `True` if there are any."""

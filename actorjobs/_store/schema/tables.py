@@ -31,6 +31,7 @@ from sqlalchemy import (
 
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._model.run import NIL_ID
+from actorjobs._model.unique_digest import HASH_LENGTH, DigestKind
 from actorjobs._store.schema.columns import (
     Flag,
     JsonText,
@@ -56,8 +57,10 @@ metadata = MetaData()
 
 MAX_DIGEST_LENGTH = 80
 
+_DIGEST_KIND = f"substr(unique_digest, {HASH_LENGTH + 1}, 1)"
+
 # The digests are templates, in which `{id}` stands for the run's ID as text.
-STARTED_DIGEST = "CASE WHEN unique_digest IS NOT NULL THEN replace(unique_digest, 'q', {id}) END"
+STARTED_DIGEST = f"CASE WHEN unique_digest IS NOT NULL THEN replace(unique_digest, '{DigestKind.QUEUED}', {{id}}) END"
 """The unique digest of a run that has started.
 
 If a run is unique only while it is waiting, its digest ends in `q`. Starting the run
@@ -77,13 +80,15 @@ replaces it.
 UNCLAIMED_DIGEST = f"""CASE WHEN unique_digest IS NULL THEN NULL
   WHEN generation > 1 OR {HAS_STEPS_SQL} THEN unique_digest
   WHEN attempt > 1 AND replace(uniqueness_config, '"replace"', '') = uniqueness_config THEN unique_digest
-  ELSE replace(unique_digest, {{id}}, 'q') END"""
+  ELSE replace(unique_digest, {{id}}, '{DigestKind.QUEUED}') END"""
 """The unique digest of a run whose claim is undone, with the key if the run held it."""
 
-FINISHED_DIGEST = f"CASE WHEN substr(unique_digest, 41, 1) IN ('w', 'p') THEN NULL ELSE {STARTED_DIGEST} END"
+FINISHED_DIGEST = (
+    f"CASE WHEN {_DIGEST_KIND} IN ('{DigestKind.ACTIVE}', '{DigestKind.PERIOD}') THEN NULL ELSE {STARTED_DIGEST} END"
+)
 """The unique digest of a finished run, which frees its unique key."""
 
-SUCCEEDED_DIGEST = f"CASE WHEN substr(unique_digest, 41, 1) = 'w' THEN NULL ELSE {STARTED_DIGEST} END"
+SUCCEEDED_DIGEST = f"CASE WHEN {_DIGEST_KIND} = '{DigestKind.ACTIVE}' THEN NULL ELSE {STARTED_DIGEST} END"
 """The unique digest of a successful run.
 
 The run keeps its unique key only if it is unique per period.

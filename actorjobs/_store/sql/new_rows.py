@@ -17,6 +17,7 @@ from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.payload_fingerprint import build_fingerprint
 from actorjobs._model.run import BLOCKED_UNTIL, Envelope, ReceivedEnvelope
+from actorjobs._model.unique_digest import UniqueDigest
 from actorjobs._store.schema.columns import EPOCH, UtcDateTime
 from actorjobs._store.schema.tables import OrderRank, runs
 from actorjobs.errors import ActorJobsError
@@ -203,8 +204,12 @@ def digest_at(digest: str | None, unique: Mapping[str, Any] | None, at: datetime
     which holds the tick as a Unix timestamp.
     """
     period = None if unique is None else unique.get("period")
-    if digest is None or unique is None or period is None or "." in digest:
+    if digest is None or unique is None or period is None:
+        return digest
+    parsed = UniqueDigest.parse(digest)
+    if parsed.period is not None:
         return digest
     tick = unique.get("at")
     seconds = tick if isinstance(tick, int | float) else (at - EPOCH).total_seconds()
-    return f"{digest}.{math.floor(seconds / period)}"  # `//` can round differently than PostgreSQL.
+    number = math.floor(seconds / period)  # `//` can round differently than PostgreSQL.
+    return str(parsed._replace(period=str(number)))

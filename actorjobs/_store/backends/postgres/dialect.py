@@ -40,6 +40,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._model.run import Envelope, RunState
+from actorjobs._model.unique_digest import UniqueDigest
 from actorjobs._store.backends.postgres import standby
 from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.backends.postgres.indexes import build_indexes
@@ -534,12 +535,15 @@ class PostgresDialect(Dialect):
     def _add(self, connection: Connection, namespace: str, new: Sequence[NewRun], *, uniform: bool) -> list[bool]:
         rows: list[dict[str, Any]] = []
         for envelope, row in new[:1] if uniform else new:
+            period = None
+            if envelope.unique and UniqueDigest.parse(row["unique_digest"] or "").period is None:
+                period = envelope.unique.get("period")  # The statement adds the number of the period.
             timing = {
                 "delay": envelope.delay,
                 "run_at": envelope.run_at and envelope.run_at.astimezone(UTC),
                 "expires_from": get_expiry_start(envelope),
                 "key_expires_in": envelope.key_expires_in,
-                "period": None if "." in (row["unique_digest"] or "") else (envelope.unique or {}).get("period"),
+                "period": period,
             }
             # Most values are null, and omitting them halves what the server has to
             # parse.
