@@ -26,7 +26,7 @@ STORE_METHODS = {
     "heartbeat": "workers.heartbeat",
     "poll": "queues.poll",
     "rescue": "attempts.lost",
-    "reconcile": "attempts.running",
+    "reconcile": "attempts.list_owned",
     "expiry": "retention.expire",
     "schedules": "schedules.due",
     "dependencies": "dependencies.sweep",
