@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from actorjobs._model.run import is_run_id
-
-OWNER_LENGTH: Final = 36
-"""The length of a run ID, for SQL statements that must match the format."""
+from actorjobs._model.run import ID_LENGTH, is_run_id
 
 
 class BatchKey(NamedTuple):
@@ -29,8 +26,8 @@ class BatchKey(NamedTuple):
     @staticmethod
     def find_owner(text: str | None) -> str | None:
         """Return the run ID that a key starts with, if any. The application may have chosen the key."""
-        if text is not None and is_run_id(text[:OWNER_LENGTH]):
-            return text[:OWNER_LENGTH]
+        if text is not None and is_run_id(text[:ID_LENGTH]):
+            return text[:ID_LENGTH]
         return None
 
     @staticmethod

@@ -766,7 +766,7 @@ def parse_callback_kind(batch: str) -> str:
 
 def parse_batch_id(batch: str) -> str:
     """Return the ID in `Run.batch`, without a callback prefix such as `then:`."""
-    return batch[-36:]
+    return batch[-ID_LENGTH:]
 
 
 PLACEHOLDER_SPAN_ID = "f" * 16
@@ -821,6 +821,9 @@ _ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 NIL_ID = "00000000-0000-0000-0000-000000000000"
 """The nil UUID, which sorts before all IDs and is never the ID of a run."""
+
+ID_LENGTH = len(NIL_ID)
+"""The length of the ID of a run or a batch."""
 
 
 def is_run_id(text: str) -> bool:

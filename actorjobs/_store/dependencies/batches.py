@@ -42,10 +42,11 @@ from sqlalchemy import (
 
 from actorjobs._codec import encode
 from actorjobs._codec.encryption import check_decrypted, is_encrypted
-from actorjobs._model.batch_key import OWNER_LENGTH, BatchKey
+from actorjobs._model.batch_key import BatchKey
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import (
     BLOCKED_UNTIL,
+    ID_LENGTH,
     NIL_ID,
     BatchInfo,
     BatchState,
@@ -96,7 +97,7 @@ def with_callbacks(batch_ids: Iterable[str]) -> list[str]:
 LIVE = sorted({RunState.RUNNING, *WAITING})
 FAILED = sorted(TERMINAL - {RunState.SUCCEEDED})
 
-_KEY_OWNER = func.substr(batches.c.key, 1, OWNER_LENGTH, type_=String)
+_KEY_OWNER = func.substr(batches.c.key, 1, ID_LENGTH, type_=String)
 
 BatchAction: TypeAlias = BatchState | Literal["then", "catch", "finally"]
 """A batch's next action: the state to finish in, or the callbacks to dispatch."""
@@ -342,8 +343,8 @@ class BatchStore(Repository):
     ) -> Sequence[Envelope]:
         """Return the callbacks of a run's batches that have this job in another version."""
         context = self._context
-        conditions = batches.c.namespace == context.namespace, batches.c.key.between(*BatchKey.bounds(run_id))
-        rows = context.fetch_all(connection, select(batches).where(*conditions, batches.c.name == name))
+        query = select(batches).where(is_created_by(context.namespace, run_id), batches.c.name == name)
+        rows = context.fetch_all(connection, query)
         stored = [row[f"{kind}_calls"] or CALLED for row in rows for kind in CALLBACKS]
         check_decrypted(*stored)
         calls = (call for text in stored for call in orjson.loads(text))
@@ -359,9 +360,9 @@ class BatchStore(Repository):
 
         The result is `None` if the run was not filling a batch at that time.
         """
-        conditions = batches.c.namespace == self._context.namespace, batches.c.key.between(*BatchKey.bounds(run_id))
+        of_run = is_created_by(self._context.namespace, run_id)
         was_filling = batches.c.created_at <= at, or_(batches.c.sealed_at.is_(None), batches.c.sealed_at > at)
-        query = select(batches.c.created_at).where(*conditions, *was_filling, batches.c.canceled_at.is_(None))
+        query = select(batches.c.created_at).where(of_run, *was_filling, batches.c.canceled_at.is_(None))
         return connection.execute(query.order_by(batches.c.created_at).limit(1)).scalar()
 
     @reads
@@ -708,6 +709,11 @@ def resume_batches(connection: Connection, ids: Collection[str]) -> None:
         connection.execute(update(batches).where(*conditions).values(**values))
 
 
+def is_created_by(namespace: str, run_id: str) -> ColumnElement[bool]:
+    """Return the condition for the batches with generated keys that a run's handler created."""
+    return and_(batches.c.namespace == namespace, batches.c.key.between(*BatchKey.bounds(run_id)))
+
+
 def transfer_batches(context: StoreContext, connection: Connection, new_ids: Mapping[str, str]) -> None:
     """Transfer the batches that failed runs created to their successors, given by run ID.
 
@@ -717,7 +723,7 @@ def transfer_batches(context: StoreContext, connection: Connection, new_ids: Map
         return
     within = batches.c.key.between(*BatchKey.bounds(*new_ids))  # The range lets the query use the index.
     query = select(batches.c.id, batches.c.key).where(batches.c.namespace == context.namespace, within)
-    prefix = func.substr(batches.c.key, 1, OWNER_LENGTH + 1)
+    prefix = func.substr(batches.c.key, 1, ID_LENGTH + 1)
     changes: list[Change] = []
     for row in fetch_among(connection, query, prefix, (str(BatchKey(old_id)) for old_id in new_ids)):
         old = BatchKey.parse(row["key"])

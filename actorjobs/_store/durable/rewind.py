@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 from sqlalchemy import ColumnElement, Connection, insert, select, update
 
 from actorjobs._codec.encryption import check_decrypted
-from actorjobs._model.batch_key import BatchKey
 from actorjobs._model.journal import (
     GENERATED_KEY,
     STEP_KINDS,
@@ -28,7 +27,7 @@ from actorjobs._model.lifecycle import REOPENABLE
 from actorjobs._model.recovery import Recovery, decide_recovery, find_endings, select_repeatable, with_failures
 from actorjobs._model.run import Envelope, RunState, new_id
 from actorjobs._store.context import StoreContext, finished_digest
-from actorjobs._store.dependencies.batches import detach_batches
+from actorjobs._store.dependencies.batches import detach_batches, is_created_by
 from actorjobs._store.dependencies.graph import find_journaled
 from actorjobs._store.dependencies.successors import find_current_holders
 from actorjobs._store.durable.compensations import (
@@ -344,8 +343,7 @@ def _release_keys(connection: Connection, run_id: str, names: Sequence[str]) -> 
             "compensated. Recover that run, and then retry this one."
         )
     update_runs(connection, {child_id: {"idempotency_key": None} for child_id in released})
-    of_run = batches.c.namespace == run.namespace, batches.c.key.between(*BatchKey.bounds(run_id))
-    created = connection.execute(select(batches.c.id, batches.c.key).where(*of_run))
+    created = connection.execute(select(batches.c.id, batches.c.key).where(is_created_by(run.namespace, run_id)))
     if batch_ids := [batch_id for batch_id, key in created if is_released(key)]:
         detach_batches(connection, batch_ids)
 
