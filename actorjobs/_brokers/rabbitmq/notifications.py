@@ -39,6 +39,7 @@ from actorjobs._brokers.rabbitmq.connection import (
 from actorjobs._brokers.rabbitmq.declaration import Declarer
 from actorjobs._brokers.rabbitmq.topology import MAX_DELAY, Topology, delay_to_units
 from actorjobs._model.claims import NextAttempt
+from actorjobs._model.run import ID_LENGTH
 from actorjobs.errors import BrokerUnavailable
 
 logger = logging.getLogger("actorjobs.broker")
@@ -308,7 +309,7 @@ def parse_notification(queue: str, message: DeliveredMessage) -> Notification | 
         return None
     match properties.headers:
         case {"actorjobs-job": str(job), "actorjobs-run-id": str(run_id), "actorjobs-attempt": int(number)}:
-            attempt = NextAttempt(queue, job[:128], run_id[:36], number)
+            attempt = NextAttempt(queue, job[:128], run_id[:ID_LENGTH], number)
         case _:  # The headers are only informative, and those of another release may differ.
             attempt = NextAttempt(queue, "", "", 0)
     return Notification(attempt, int(message.body))
