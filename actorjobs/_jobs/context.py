@@ -252,11 +252,16 @@ class JobContext(DispatchMixin, Generic[C]):
 
     @property
     def idempotency_key(self) -> str:
-        """A key that stays the same across attempts and replays.
+        """An opaque key for this work, which stays the same across attempts and replays.
 
         Pass it to services that deduplicate requests, such as payment or email
-        providers. The key is the `idempotency_key` of the dispatch, or the run ID if
-        the dispatch had no key.
+        providers. It has at most 128 characters, and is valid in an HTTP header and a
+        `Message-ID`.
+
+        The key is derived from the job, the tenant, and the `idempotency_key` of the
+        dispatch, which remains available as `Run.idempotency_key`. If the dispatch had
+        no key, it is the run ID. A unique run gets a new key when a dispatch replaces
+        its payload with a different one.
         """
         return self._internals.idempotency_key
 

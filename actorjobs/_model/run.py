@@ -485,8 +485,8 @@ class Envelope(BaseModel):
         replay_of: The ID of the run that this run replays.
         replay_if: A precondition for a replay. The replay is rejected unless the
             original run is in this state and has not already been replayed.
-        deduplication_key: The value of `ctx.idempotency_key`, if it differs from
-            `idempotency_key` and the run ID.
+        deduplication_key: The value of `ctx.idempotency_key` that a replay or the child
+            of a durable step inherits. By default, the value is derived at insert.
         replay_from: The durable step at which a replay starts. Earlier steps are copied
             from the original run.
         dispatched_by: The name of the admin API user who dispatches the run, and who

@@ -34,6 +34,7 @@ from actorjobs._model.run import (
     progress_report,
 )
 from actorjobs._model.streams import StreamEntry, parse_after, without_retracted
+from actorjobs._model.work_key import derive_run_key
 from actorjobs._store.sql.new_rows import add_timestamps, envelope_to_row
 from actorjobs.errors import (
     DuplicateRun,
@@ -358,7 +359,7 @@ class MemoryRuns:
         changes = dict.fromkeys(("idempotency_key", "key_expires_in", "run_at", "expires_in", "unique")) | {
             "id": new_id(),
             "replay_of": run_id,
-            "deduplication_key": envelope.deduplication_key or envelope.idempotency_key or run_id,
+            "deduplication_key": derive_run_key(envelope) or run_id,
             "delay": delay,
             "meta": envelope.meta if reason is None else envelope.meta | {"replay_reason": reason},
         }

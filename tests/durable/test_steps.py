@@ -164,8 +164,9 @@ async def test_idempotency_key_is_the_same_for_every_try_of_a_step(sqlite_url: s
         await ctx.step("deposit", pay)
         await ctx.step("balance", pay)
 
-    run_id = (await run_to_completion(sqlite_url, handler)).run.id
-    assert done == [f"{run_id}/deposit"] * 2 + [f"{run_id}/balance"] * 2
+    await run_to_completion(sqlite_url, handler)
+    deposit, balance = dict.fromkeys(done)
+    assert done == [deposit, deposit, balance, balance]
 
 
 @pytest.mark.slow_variants

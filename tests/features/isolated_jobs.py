@@ -59,3 +59,8 @@ async def resume_isolated(ctx: aj.JobContext, text: str) -> str:
 @aj.job("test:greet", isolation="process")
 def greet(name: str) -> str:
     return name
+
+
+@aj.job("keys:isolated", isolation="process")
+def read_key_in_child(ctx: aj.JobContext) -> str:
+    return ctx.idempotency_key

@@ -25,7 +25,9 @@ class Clients:
         if not self._cluster.latest.has_job(kind):
             return
         version = self._cluster.releases[0].version
-        request = Request(number, kind, account, self._cluster.clock.monotonic(), self._ledger.turn, delay, version)
+        now = self._cluster.clock.monotonic()
+        key = self._ledger.next_key(kind, account)
+        request = Request(number, kind, account, now, self._ledger.turn, delay, version, key)
         self._ledger.requests[number] = request
         is_too_late = kind == "deadline" and delay > DEADLINE
         try:
@@ -137,5 +139,5 @@ class Clients:
         cron = f"{first.minute},{first.minute + 1} {first.hour} {first.day} {first.month} *"
         job = self._cluster.releases[0].job("scheduled").options(tenant=request.tenant)
         overlap = ("allow", "queue")[request.number % 2]
-        schedule = aj.Schedule(request.key, job=job, payload=item, cron=cron, misfire="all", overlap=overlap)
+        schedule = aj.Schedule(request.schedule_name, job=job, payload=item, cron=cron, misfire="all", overlap=overlap)
         await self._cluster.client.schedules.put(schedule)

@@ -33,6 +33,8 @@ class Request:
     turn: int
     delay: float
     version: int
+    key: str
+    """The idempotency key, which requests of other kinds and tenants use too."""
     calls: list[Call] = field(default_factory=list)
     run_id: str | None = None
     """The run that the dispatch returned, which duplicates share."""
@@ -55,7 +57,7 @@ class Request:
         return f"tenant{self.account}"
 
     @property
-    def key(self) -> str:
+    def schedule_name(self) -> str:
         return f"request-{self.number}"
 
     @property
@@ -124,8 +126,13 @@ class Ledger:
     trace: list[object] = field(default_factory=list)
     """The events, commands, and calls, for a person to read."""
 
+    def next_key(self, kind: str, account: int) -> str:
+        """Return an idempotency key that is new only within this kind and tenant."""
+        earlier = [request for request in self.requests.values() if (request.kind, request.account) == (kind, account)]
+        return f"order:{len(earlier) + 1}"
+
     def peers(self, request: Request) -> list[Request]:
-        """Return the requests with the same key as this one, including itself."""
+        """Return the requests with the same kind and account as this one, including itself."""
         key = request.kind, request.account
         return [other for other in self.requests.values() if (other.kind, other.account) == key]
 

@@ -305,7 +305,7 @@ class Operator:
         request = self._ledger.requests.get(number)
         if request is not None and request.kind == "scheduled":
             with suppress(aj.errors.UnknownSchedule):
-                await getattr(self._api.schedules, verb)(request.key)
+                await getattr(self._api.schedules, verb)(request.schedule_name)
             if verb in ("pause", "delete"):
                 request.withdrawn.add("schedule")
 

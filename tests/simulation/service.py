@@ -25,7 +25,7 @@ class Service:
         self.crashes: set[str | int] = set()
         """The targets whose next call kills its worker."""
         self._starts: dict[tuple[str, int], Call] = {}
-        self._keys: set[tuple[str, object]] = set()
+        self._keys: set[object] = set()
 
     def recover(self) -> None:
         self.is_slow = False
@@ -67,7 +67,8 @@ class Service:
         )
         first = (aj.current_context().chunk or [ctx])[0]
         call.start = self._starts.setdefault((first.run_id, first.attempt), call)
-        key = (effect, key or ctx.idempotency_key)
+        # Like a real provider, the service has one key space for all of its callers and operations.
+        key = ctx.idempotency_key if key is None else (effect, key)
         if key in self._keys:
             call.outcome = "duplicate"
         elif self.outages & {effect, item.number}:

@@ -42,6 +42,7 @@ from actorjobs._model.retry import Retry
 from actorjobs._model.run import Envelope
 from actorjobs._model.streams import Source
 from actorjobs._model.transaction import Transaction, resolve_transaction
+from actorjobs._model.work_key import derive_step_key
 from actorjobs._support.annotations import is_async
 from actorjobs._support.clock import Duration, seconds
 from actorjobs._tasks import unwrap_result
@@ -341,17 +342,17 @@ class DurableContext(JobContext[C]):
 
     @property
     def idempotency_key(self) -> str:
-        """A key that stays the same across attempts and replays.
+        """An opaque key for this work, which stays the same across attempts and replays.
 
-        Inside a step, a slash and the step's name are appended to the run's key, so
-        every try of a step has the same key and no two steps share one. Read it inside
+        Inside a step, the key is a UUID derived from the run's key and the step's name,
+        so every try of a step has the same key and no two steps share one. Read it inside
         the step's function: as an argument of `step`, it would be the run's key.
 
         The replay of a run that has compensated gets a new key.
         """
         current = self._running_step
         key = self._internals.idempotency_key
-        return key if current is None else f"{key}/{current.step.name}"
+        return key if current is None else derive_step_key(key, current.step.name)
 
     @property
     def step_failures(self) -> int:

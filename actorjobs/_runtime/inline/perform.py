@@ -32,6 +32,7 @@ from actorjobs._model.retry import Retry, override_retry, overrides_timeout, to_
 from actorjobs._model.run import CancelReason, Envelope, new_traceparent
 from actorjobs._model.streams import Source, Stream, StreamEntry
 from actorjobs._model.transaction import Transaction
+from actorjobs._model.work_key import derive_run_key
 from actorjobs._runtime.inline.journal import MemoryJournal
 from actorjobs._support.framework_hooks import find_test_thread
 from actorjobs._tasks import Cancellation, portal_loop, run_in_new_loop, run_on_loop, start_task
@@ -198,9 +199,7 @@ def build_context(
         traceparent=envelope.traceparent or new_traceparent(),
         deadline=deadline,
         app=app,
-        _internals=ContextInternals(
-            backend, envelope.deduplication_key or envelope.idempotency_key or envelope.id, max_size=definition.max_size
-        ),
+        _internals=ContextInternals(backend, derive_run_key(envelope) or envelope.id, max_size=definition.max_size),
         _meta=codec.encode(envelope.meta),
     )
     if isinstance(ctx, DurableContext):

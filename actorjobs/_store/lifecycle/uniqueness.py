@@ -22,6 +22,7 @@ from actorjobs._codec import decode, decode_error, encode_error
 from actorjobs._codec.error_info import withhold_message
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.lifecycle import TERMINAL, WAITING, advance
+from actorjobs._model.payload_fingerprint import build_fingerprint
 from actorjobs._model.retry import find_deadline_start
 from actorjobs._model.run import Envelope, RunState, Transition, parse_trace_id
 from actorjobs._store.context import StoreContext, build_events, finished_digest, record_events
@@ -64,6 +65,12 @@ attempt that may still be running.
 """
 OVERDUE_COLUMNS = ("state", "expires_at", "inserted_at")
 """The columns that `release_overdue` reads."""
+_REPLACED_COLUMNS = (
+    *("attempt", "seq", "traceparent", "first_inserted_at"),
+    *("payload", "constructor_args", "version", "deduplication_key"),
+    *OVERDUE_COLUMNS,
+)
+"""The columns that `replace` reads."""
 _WITHHELD = "The message was removed, because another dispatch has replaced the payload. See the worker's log."
 
 
@@ -73,8 +80,7 @@ def is_unique_while_queued(envelope: Envelope) -> bool:
 
 def lock_duplicates(context: StoreContext, connection: Connection, new: Mapping[K, NewRun]) -> dict[K, Row]:
     """Lock and return the runs that hold the unique keys of new runs, for `replace`."""
-    columns = ("attempt", "seq", "payload", "traceparent", "first_inserted_at", *OVERDUE_COLUMNS)
-    return fetch_holders(context, connection, "unique_digest", new, columns, lock=True, latest=True)
+    return fetch_holders(context, connection, "unique_digest", new, _REPLACED_COLUMNS, lock=True, latest=True)
 
 
 def is_past_expiry(row: Row, now: datetime) -> bool:
@@ -147,7 +153,7 @@ def replace(context: StoreContext, connection: Connection, replacements: Sequenc
     delete_rows(connection, dependencies, ({"dependent_id": run_id} for run_id in values))
     attempted = {row["id"]: row for row, _ in replacements if row["attempt"]}
     if attempted:
-        changed = {row["id"] for row, new in replacements if row["payload"] != new[1]["payload"]}
+        changed = {row["id"] for row, new in replacements if not _has_same_arguments(row, new[1])}
         _detach_attempts(context, connection, attempted, changed)
     record_events(connection, *history)
 
@@ -159,6 +165,11 @@ def _build_replacement(duplicate: Row, new: NewRun, now: datetime) -> dict[str, 
         name: value for name, value in add_timestamps(new, now, lambda at: at).items() if name not in PRESERVED_COLUMNS
     }
     content |= dict.fromkeys(("result", "progress", "progress_at", "checkpoint", "cancel_requested_at", "reason"))
+    if _has_same_arguments(duplicate, new[1]):
+        content["deduplication_key"] = duplicate["deduplication_key"]
+    elif content["deduplication_key"] is None:
+        # A service that has seen the old key would ignore the new payload.
+        content["deduplication_key"] = new[0].id
     first_inserted_at = duplicate["first_inserted_at"] or duplicate["inserted_at"]
     if max_wait is not None and not new[0].after:
         content["available_at"] = min(
@@ -174,6 +185,19 @@ def _build_replacement(duplicate: Row, new: NewRun, now: datetime) -> dict[str, 
         "forgiven_losses": 0,
         "first_inserted_at": first_inserted_at,
     }
+
+
+def _has_same_arguments(stored: Row, new: Row) -> bool:
+    """Compare the payloads and constructor arguments of two rows, ignoring the order of keys."""
+    try:
+        return _hash_arguments(stored) == _hash_arguments(new)
+    except PayloadInvalid:  # The stored row is corrupt, or encrypted with an unknown key.
+        return False
+
+
+def _hash_arguments(row: Row) -> str:
+    arguments = [row["version"], decode(row["payload"]), decode(row["constructor_args"] or "{}")]
+    return build_fingerprint(arguments, None)
 
 
 def _detach_attempts(

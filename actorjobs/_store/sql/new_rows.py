@@ -18,6 +18,7 @@ from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.payload_fingerprint import build_fingerprint
 from actorjobs._model.run import BLOCKED_UNTIL, Envelope, ReceivedEnvelope
 from actorjobs._model.unique_digest import UniqueDigest
+from actorjobs._model.work_key import derive_run_key
 from actorjobs._store.schema.columns import EPOCH, UtcDateTime
 from actorjobs._store.schema.tables import OrderRank, runs
 from actorjobs.errors import ActorJobsError
@@ -84,7 +85,7 @@ def envelope_to_row(envelope: Envelope) -> dict[str, Any]:
     """
     row = to_stored_fields(envelope)
     row["tenant"] = envelope.tenant or ""
-    row["deduplication_key"] = envelope.deduplication_key or envelope.idempotency_key
+    row["deduplication_key"] = derive_run_key(envelope)
     is_compared = envelope.idempotency_key is not None or "body_digest" in vars(envelope)
     row["fingerprint"] = fingerprint(envelope, row["payload"]) if is_compared else None
     row["uniqueness_config"] = row["unique_digest"] = None

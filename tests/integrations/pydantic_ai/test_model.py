@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
+from actorjobs._model.work_key import derive_step_key
 from tests.durable.effects import define, done
 from tests.integrations.pydantic_ai.scripted import build_agent, decide, questions
 from tests.support.waiting import becomes, until
@@ -54,7 +55,7 @@ async def test_interruptions_repeat_no_recorded_call(
 
     async def effect(name: str) -> None:
         done.append(name)
-        steps[name] = aj.current_context().idempotency_key.partition("/")[2]
+        steps[name] = aj.current_context().idempotency_key
         fault = faults.pop(name, None)
         if fault == "fail":
             expected[name] += 1
@@ -95,7 +96,8 @@ async def test_interruptions_repeat_no_recorded_call(
             async with aj.Runtime(store=sqlite_url, jobs=[job], grace=grace) as worker:
                 await becomes(answer_until_stopped)
             if not grace:  # Only a call that was cut off before it was recorded may be repeated.
-                recorded = {step.name for step in await client.runs.steps(handle.id) if step.state == "done"}
+                finished = [step for step in await client.runs.steps(handle.id) if step.state == "done"]
+                recorded = {derive_step_key(handle.id, step.name) for step in finished}
                 expected.update({name for name in started if steps[name] not in recorded})
         run = await handle.run()
     assert run.result == output, run.errors

@@ -13,6 +13,7 @@ import pytest
 from actorjobs._model.claims import Claim, ClaimRequest, Fence
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._model.run import Outcome, RunState
+from actorjobs._model.work_key import derive_run_key
 from actorjobs._store.durable.inbox import Message
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
@@ -74,7 +75,7 @@ class Delivering(StoreFixtures):
             run_id=sent.id,
             seq=claim.seq,
             owner=OWNER,
-            deduplication_key="key",
+            deduplication_key=derive_run_key(sent),
             meta='{"page":2}',
             job=JOB,
             version=3,

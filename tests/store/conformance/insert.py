@@ -11,6 +11,7 @@ import pytest
 
 from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._model.run import Accepted, Run, RunState, new_id, new_traceparent
+from actorjobs._model.work_key import derive_run_key
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, InvalidOption, PayloadInvalid
@@ -210,11 +211,12 @@ class Accepting(StoreFixtures):
             first = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key=key)
             assert not (await store.runs.get(first.id)).replayed_as
             replay = (await store.runs.envelope(first.id)).model_copy(update={"queue": f"replays-{key}"})
-            assert (replay.idempotency_key, replay.deduplication_key) == (None, key or first.id)
+            run_key = derive_run_key(envelope(idempotency_key=key)) or first.id
+            assert (replay.idempotency_key, replay.deduplication_key) == (None, run_key)
             [new] = await accepted(store, replay)
             assert (await store.runs.get(first.id)).replayed_as == new
             [claim] = await take(store, queue=replay.queue)
-            assert claim.deduplication_key == (key or first.id)
+            assert claim.deduplication_key == run_key
 
     @pytest.mark.core
     async def test_only_one_concurrent_dispatch_takes_each_key(self, store: Store, peer: Store) -> None:

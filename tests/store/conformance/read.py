@@ -11,6 +11,7 @@ import pytest
 
 from actorjobs._jobs.declare.function import job
 from actorjobs._model.run import After, ErrorInfo, HistoryEntry, Outcome, RunFilter, RunState
+from actorjobs._model.work_key import derive_run_key
 from actorjobs._store.reports import RunCounts
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
@@ -523,7 +524,7 @@ class Reading(StoreFixtures):
         assert replay.id != original.id
         cleared = {"delay": None, "expires_in": None, "idempotency_key": None}
         assert replay == original.model_copy(
-            update=cleared | {"id": replay.id, "replay_of": original.id, "deduplication_key": "key"}
+            update=cleared | {"id": replay.id, "replay_of": original.id, "deduplication_key": derive_run_key(original)}
         )
         await accepted(store, replay)
         assert (await store.runs.get(replay.id)).replay_of == original.id

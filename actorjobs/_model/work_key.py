@@ -1,0 +1,34 @@
+"""The value of `ctx.idempotency_key`, which identifies one piece of work.
+
+Handlers pass the key to external services, so changing how it is derived would repeat
+the effects of unfinished runs. Every key is valid in an HTTP header and as the left side
+of a `Message-ID` (RFC 5322, section 3.6.4), and has at most 128 characters.
+"""
+
+from __future__ import annotations
+
+import json
+from uuid import UUID, uuid5
+
+from actorjobs._model.run import Envelope
+
+_NAMESPACE = UUID("b3c1f0d6-8e27-4f5a-a1c4-52d9e07b6a13")
+
+
+def derive_run_key(envelope: Envelope) -> str | None:
+    """Return the key of a new run, or `None` if the key is the run's ID."""
+    if envelope.deduplication_key is not None:  # A replay, or the child of a durable step.
+        return envelope.deduplication_key
+    if envelope.idempotency_key is None:
+        return None
+    # The caller's key is unique only within its job and tenant.
+    return _hash(envelope.job, envelope.tenant, envelope.idempotency_key)
+
+
+def derive_step_key(run_key: str, step: str) -> str:
+    """Return the key of the durable step with this name."""
+    return _hash(run_key, step)
+
+
+def _hash(*parts: str | None) -> str:
+    return str(uuid5(_NAMESPACE, json.dumps(parts)))
