@@ -14,7 +14,7 @@ from actorjobs._jobs.options.isolation import Isolation
 from actorjobs._jobs.options.limits import By, Limit
 from actorjobs._jobs.options.spec import EnvelopeOptions, FailedKey, HasId, JobOptions, OnLeaseLoss, Options, Upcast
 from actorjobs._jobs.options.unique import OnConflict, While
-from actorjobs._jobs.policy import Access, Action, Policy
+from actorjobs._jobs.policy import Access, Action, Policy, Resource
 from actorjobs._model.journal import MessageRecord, MessageState, RunKey, StepKind, StepRecord, StepState
 from actorjobs._model.logs import LogLine
 from actorjobs._model.principal import Via
@@ -96,6 +96,7 @@ __all__ = [
     "Policy",
     "Received",
     "Relation",
+    "Resource",
     "Run",
     "RunKey",
     "StepKind",

@@ -40,7 +40,7 @@ async def create_order_in_thread(request: web.Request) -> web.Response:
 
 
 async def get_run(request: web.Request) -> web.Response:
-    # Anyone who knows the ID can read the run. In production, set Runtime(policy=...) or check run.tenant.
+    # Anyone who knows the ID can read the run. In production, use Runtime(policy=aj.TenantIsolation()).
     run = await runtime.runs.get(request.match_info["id"])
     return web.json_response({"state": run.state, "tenant": run.tenant, "trace": run.trace_id, "result": run.result})
 

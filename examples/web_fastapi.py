@@ -73,7 +73,7 @@ def create_order_in_thread(order: Order) -> dict[str, str]:
 
 @app.get("/runs/{run_id}")
 async def get_run(run_id: str) -> dict[str, Any]:
-    # Anyone who knows the ID can read the run. In production, set Runtime(policy=...) or check run.tenant.
+    # Anyone who knows the ID can read the run. In production, use Runtime(policy=aj.TenantIsolation()).
     try:
         run = await runtime.runs.get(run_id)
     except aj.RunNotFound as error:

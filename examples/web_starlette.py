@@ -45,7 +45,7 @@ def create_order_in_thread(request: Request) -> JSONResponse:
 
 
 async def get_run(request: Request) -> JSONResponse:
-    # Anyone who knows the ID can read the run. In production, set Runtime(policy=...) or check run.tenant.
+    # Anyone who knows the ID can read the run. In production, use Runtime(policy=aj.TenantIsolation()).
     run = await runtime.runs.get(request.path_params["id"])
     return JSONResponse({"state": run.state, "tenant": run.tenant, "trace": run.trace_id, "result": run.result})
 

@@ -84,7 +84,7 @@ class Audit:
         check_integer(limit, "limit", low=1, high=MAX_PAGE_SIZE)
         if cursor is not None:
             check_integer(cursor, "cursor", low=0, high=2**63 - 1)
-        await self._guard.require("read")
+        await self._guard.require("read", "audit_log")
         actions = None if action is None else [action]
         return await self._entries.list(
             limit, cursor=cursor, since=to_utc("since", since), principal=principal, actions=actions
@@ -105,7 +105,7 @@ class Audit:
         """
         since = to_utc("since", since)
         cursor = None
-        await self._guard.require("read")
+        await self._guard.require("read", "audit_log")
         while page := await self._entries.list(MAX_PAGE_SIZE, cursor=cursor, since=since, oldest_first=True):
             for entry in page:
                 yield entry
@@ -131,7 +131,7 @@ class Audit:
             raise InvalidOption(
                 "before must be a datetime, got None. Pass a time such as datetime.now(UTC) - timedelta(days=365)."
             )
-        await self._guard.require("delete")
+        await self._guard.require("delete", "audit_log")
         count = await self._entries.purge(until)
         deleted = count
         while count == PURGE_BATCH_SIZE:
@@ -160,6 +160,7 @@ class Audit:
 
         Raises:
             InvalidOption: An argument is invalid.
+            PolicyDenied: The policy denies the `record` action.
             StoreUnavailable: The entry could not be written.
         """
         action = check_text(action, "action", MAX_ACTION_LENGTH)
@@ -168,6 +169,7 @@ class Audit:
         tenant = None if tenant is None else normalize_tenant(tenant)
         if runs is not None:
             check_integer(runs, "runs", low=0, high=2**31 - 1)
+        await self._guard.require("record", "audit_log", tenant=tenant)
         await self._writer.write(
             new_audit_entry(_audited_name(), action, target, runs=runs, reason=reason, tenant=tenant)
         )

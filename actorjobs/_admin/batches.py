@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 from actorjobs._admin.audit import suppress_entries
 from actorjobs._admin.bulk import Plan
 from actorjobs._admin.context import AdminContext
-from actorjobs._admin.filters import check_string
+from actorjobs._admin.filters import authorize_batch, check_string
 from actorjobs._admin.runs import LIST_LIMIT, Runs
 from actorjobs._codec import decode, encode
 from actorjobs._engine.attempt import slot_loan
@@ -106,6 +106,9 @@ class Batches:
         if key is not None:
             key = check_text(key, "the batch key", max_length=255)
         tenant = current_tenant() if tenant is None else check_tenant(tenant)
+        await self._guard.require("read", "batch", tenant=tenant)
+        if outer is not None:
+            await authorize_batch(self._guard, self._store, outer.id)
         tenants = resolve_batch_tenants(tenant)
         handler = running_context() if key is None else None
         signature = ""
@@ -243,7 +246,7 @@ class Batches:
             PolicyDenied: The policy denies the `read` or `cancel` action.
         """
         info = await self.get(batch_id)
-        await self._guard.require("cancel", tenant=info.tenant)
+        await self._guard.require("cancel", "batch", tenant=info.tenant)
         await self._seal(batch_id)
         await self._audit.record_done("seal", f"batch {batch_id}", tenant=info.tenant)
         return await self.get(batch_id)
@@ -266,7 +269,7 @@ class Batches:
             PolicyDenied: The policy does not allow listing the runs of its tenant.
         """
         info = await self._store.batches.get(batch_id)
-        await self._guard.require("read", tenant=info.tenant)
+        await self._guard.require("read", "batch", tenant=info.tenant)
         return info
 
     async def list(
@@ -282,8 +285,9 @@ class Batches:
         Returns:
             The batches, excluding any that the policy does not allow reading.
         """
-        batches = await self._store.batches.list(name=normalize_name(name), limit=limit, cursor=cursor)
-        return [info for info in batches if await self._guard.may_list(info.tenant)]
+        scope = await self._guard.find_scope("batch")
+        batches = await self._store.batches.list(name=normalize_name(name), tenant=scope, limit=limit, cursor=cursor)
+        return [info for info in batches if await self._guard.may_list("batch", info.tenant)]
 
     async def events(self, batch_id: str) -> AsyncIterator[BatchInfo]:
         """Stream the progress of a batch until it finishes.
@@ -311,7 +315,7 @@ class Batches:
         with slot_loan.get():
             while True:
                 info = await poll(batch_id)
-                await self._guard.require("read", tenant=info.tenant)
+                await self._guard.require("read", "batch", tenant=info.tenant)
                 if info != previous:
                     yield info
                 if info.ended_at is not None:
@@ -341,8 +345,7 @@ class Batches:
             InvalidOption: `cursor` is invalid.
             PolicyDenied: The policy does not allow listing the runs of its tenant.
         """
-        for tenant in (await self._store.batches.tenants([batch_id])).values() if self._guard.is_enabled else ():
-            await self._guard.require("read", tenant=tenant)
+        await authorize_batch(self._guard, self._store, batch_id)
         where = RunFilter(batch=batch_id, state=(state,))
         page = await self._store.runs.list(where, limit=limit, cursor=cursor, oldest_first=True)
         runs = list(page)
@@ -370,7 +373,7 @@ class Batches:
             PolicyDenied: The policy denies the `read` or `cancel` action.
         """
         info = await self.get(batch_id)
-        await self._guard.require("cancel", tenant=info.tenant)
+        await self._guard.require("cancel", "batch", tenant=info.tenant)
         reason = check_string(reason, "reason")
         await self._audit.record_start("cancel", f"batch {batch_id}", reason=reason, tenant=info.tenant)
         if info.ended_at is None:
@@ -405,7 +408,7 @@ class Batches:
             PolicyDenied: The policy denies the `read` or `retry` action.
         """
         info = await self.get(batch_id)
-        await self._guard.require("retry", tenant=info.tenant)
+        await self._guard.require("retry", "batch", tenant=info.tenant)
         reason = check_string(reason, "reason")
         await self._audit.record_start("retry", f"batch {batch_id}", reason=reason, tenant=info.tenant)
         async with AsyncExitStack() as holds:
@@ -421,7 +424,7 @@ class Batches:
         await self._store.dependencies.resume(batch_id)
         nested: list[str] = []
         for child_id in sorted(await self._store.batches.list_unfinished_children(batch_id)):
-            await self._guard.require("retry", tenant=(await self.get(child_id)).tenant)
+            await self._guard.require("retry", "batch", tenant=(await self.get(child_id)).tenant)
             nested += await self._resume(child_id, holds)
         return [*nested, batch_id]
 

@@ -211,9 +211,9 @@ class Bulk:
         Raises:
             PolicyDenied: The policy does not allow listing these runs.
         """
-        where = plan.where
+        where = await authorize_listing(self._guard, plan.where)
+        plan = replace(plan, where=where)
         tally = _Tally(action, apply)
-        await authorize_listing(self._guard, where)
         if plan.dry_run:
             return await self._run(plan, tally)
         target = describe_criteria(where)

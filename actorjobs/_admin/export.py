@@ -25,7 +25,7 @@ async def export_runs(services: Services, audit: AuditWriter, where: RunFilter) 
     """
     store = services.store
     guard = services.guard
-    await authorize_listing(guard, where)
+    where = await authorize_listing(guard, where)
     # Exports are audited because they are not redacted.
     await audit.record_start("export", describe_criteria(where), tenant=only_name(where.tenant))
     async for page in store.runs.pages(where, BATCH_SIZE):

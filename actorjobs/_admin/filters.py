@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import fields
+from dataclasses import fields, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeAlias, TypedDict, TypeVar, cast
 
 from actorjobs._jobs.policy import Guard
 from actorjobs._model.run import ExactJobs, RunFilter, RunState, expand_jobs, only_name
 from actorjobs._store.search.terms import parse_search_terms
+from actorjobs._store.store import Store
 from actorjobs._support.validation import Tenant, normalize_name, normalize_tenant
 from actorjobs.errors import InvalidOption, describe
 
@@ -127,14 +128,32 @@ def check_string(value: S, name: str) -> S:
 
 async def authorize_filter(guard: Guard, criteria: Criteria) -> RunFilter:
     """Build a validated filter, raising `PolicyDenied` if listing is denied."""
-    where = build_filter(criteria)
-    await authorize_listing(guard, where)
+    return await authorize_listing(guard, build_filter(criteria))
+
+
+async def authorize_listing(guard: Guard, where: RunFilter) -> RunFilter:
+    """Return the filter to use, which the policy may limit to the caller's tenant.
+
+    A criterion with several names requires access to any name.
+
+    Raises:
+        PolicyDenied: The policy does not allow listing these runs.
+    """
+    job = only_name(where.job)
+    queue = only_name(where.queue)
+    if where.tenant is None:
+        scope = await guard.find_scope("run", job=job, queue=queue)
+        if scope is not None:
+            where = replace(where, tenant=(scope,))
+    await guard.require("read", "run", tenant=only_name(where.tenant), job=job, queue=queue)
     return where
 
 
-async def authorize_listing(guard: Guard, where: RunFilter) -> None:
-    """Raise `PolicyDenied` if listing is denied. Several names require access to any name."""
-    await guard.require("read", tenant=only_name(where.tenant), job=only_name(where.job), queue=only_name(where.queue))
+async def authorize_batch(guard: Guard, store: Store, batch_id: str) -> None:
+    """Raise `PolicyDenied` if the batch exists and may not be read."""
+    if guard.is_enabled:
+        for tenant in (await store.batches.tenants([batch_id])).values():
+            await guard.require("read", "batch", tenant=tenant)
 
 
 def select_jobs(jobs: Iterable[str], criterion: str | tuple[str, ...] | None) -> ExactJobs:

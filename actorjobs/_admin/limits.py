@@ -54,7 +54,7 @@ class Limits:
             InvalidOption: `limit` is out of range.
             PolicyDenied: The policy does not allow listing all runs.
         """
-        await self._services.guard.require("read")
+        await self._services.guard.require("read", "limit")
         return await self._store.limits.usage(limit=check_integer(limit, "limit", low=1, high=10_000))
 
     async def set(

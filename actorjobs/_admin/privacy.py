@@ -219,12 +219,11 @@ class Privacy:
     async def _search(
         self, subject: DataSubject, tenant: Tenant | None, action: Action, subject_runs: set[str] | None = None
     ) -> Search:
-        search = Search(
-            subject=subject, tenant=None if tenant is None else check_tenant(tenant), subject_runs=subject_runs or set()
-        )
+        scope = await self._guard.find_scope("run") if tenant is None else check_tenant(tenant)
+        search = Search(subject=subject, tenant=scope, subject_runs=subject_runs or set())
         actions: set[Action] = {"read", action}
         for required in actions:
-            await self._guard.require(required, tenant=search.tenant)
+            await self._guard.require(required, "run", tenant=search.tenant)
         await self._store.privacy.search(search)
         # A job that performs the erasure must not cancel itself.
         with suppress(ContextMissing):

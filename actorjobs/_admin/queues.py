@@ -42,7 +42,7 @@ class Queues:
             UnknownQueue: The queue does not exist.
             PolicyDenied: The policy does not allow the change.
         """
-        await self._services.guard.require("pause", queue=name)
+        await self._services.guard.require("pause", "queue", queue=name)
         declared = self._services.registry.queue_names
         if name in declared:
             return
@@ -62,7 +62,7 @@ class Queues:
         Raises:
             PolicyDenied: The policy does not allow listing all runs.
         """
-        await self._services.guard.require("read")
+        await self._services.guard.require("read", "queue")
         return await list_queues(self._store, self._services.notifier, self._services.registry.queue_names)
 
     async def pause(self, name: str, *, reason: str | None = None) -> QueueInfo:

@@ -18,7 +18,15 @@ from actorjobs._admin.bulk import Bulk, BulkOptions, BulkResult, ItemResult, Pla
 from actorjobs._admin.context import AdminContext
 from actorjobs._admin.diagnostics.explain import Explanation, explain, get_status, load_details, load_snapshot
 from actorjobs._admin.export import export_runs
-from actorjobs._admin.filters import Criteria, States, authorize_filter, build_filter, check_string, to_utc
+from actorjobs._admin.filters import (
+    Criteria,
+    States,
+    authorize_batch,
+    authorize_filter,
+    build_filter,
+    check_string,
+    to_utc,
+)
 from actorjobs._admin.messages import DEFAULT_EXPIRY, MessageSender, Outgoing
 from actorjobs._admin.watch.tail import Change, Tail
 from actorjobs._admin.watch.waiting import RunWaiter
@@ -241,7 +249,7 @@ class Runs:
             max_matches = 1 if is_unique else MAX_AMBIGUOUS_MATCHES
             ids, is_complete = await self._store.runs.find_by_suffix(text, limit=max_matches, seconds=MAX_FIND_SECONDS)
             is_conclusive = is_complete or (is_unique and bool(ids))
-        matches = [run.id for run in await self._store.runs.get_existing(ids) if await self._guard.may_read(run)]
+        matches = [run.id for run in await self._store.runs.get_existing(ids) if await self._guard.may_discover(run)]
         if len(matches) > 1:
             raise InvalidOption(f"Several run IDs match {text}: {', '.join(matches)}. Provide the full ID.")
         if not is_conclusive:
@@ -661,6 +669,7 @@ class Runs:
         if batch_id is None or batch_id in self._held_batches:
             yield
             return
+        await authorize_batch(self._guard, self._store, batch_id)
         self._held_batches.add(batch_id)
         try:
             await self._store.batches.hold(batch_id, MAX_HOLD_SECONDS)

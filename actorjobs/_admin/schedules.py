@@ -81,7 +81,7 @@ class Schedules:
         store = self._store.schedules
         get: Callable[[str], Awaitable[ScheduleInfo]] = store.get if tx is None else partial(store.get_in, tx=tx)
         schedule = self._prepare(schedule)
-        await self._guard.enqueue(schedule.envelope)
+        await self._guard.enqueue(schedule.envelope, "schedule")
         with suppress(UnknownSchedule):
             if (await get(schedule.name)).tenant != schedule.envelope.tenant:
                 raise InvalidOption(
@@ -104,7 +104,7 @@ class Schedules:
             The schedules that the policy allows reading.
         """
         schedules = await self._store.schedules.list()
-        return [schedule for schedule in schedules if await self._guard.may_read(schedule)]
+        return [schedule for schedule in schedules if await self._guard.may_read(schedule, "schedule")]
 
     async def get(self, name: str) -> ScheduleInfo:
         """Fetch a schedule.
@@ -121,7 +121,7 @@ class Schedules:
         """
         name = check_string(name, "name")
         schedule = await self._store.schedules.get(name)
-        await self._guard.require_on("read", schedule)
+        await self._guard.require_on("read", schedule, resource="schedule")
         return schedule
 
     async def pause(self, name: str, *, reason: str | None = None) -> ScheduleInfo:
@@ -141,7 +141,7 @@ class Schedules:
         """
         name = check_string(name, "name")
         reason = check_string(reason, "reason")
-        await self._guard.require_on("pause", await self._store.schedules.get(name))
+        await self._guard.require_on("pause", await self._store.schedules.get(name), resource="schedule")
         paused = await self._store.schedules.pause(name, reason)
         await self._audit.record_done("pause", f"schedule {name}", reason=reason, tenant=paused.tenant)
         return paused
@@ -160,7 +160,7 @@ class Schedules:
             PolicyDenied: The policy denies the `pause` action.
         """
         name = check_string(name, "name")
-        await self._guard.require_on("pause", await self._store.schedules.get(name))
+        await self._guard.require_on("pause", await self._store.schedules.get(name), resource="schedule")
         resumed = await self._store.schedules.resume(name)
         await self._audit.record_done("resume", f"schedule {name}", tenant=resumed.tenant)
         return resumed
@@ -180,7 +180,7 @@ class Schedules:
         """
         name = check_string(name, "name")
         schedule = await self._store.schedules.get(name)
-        await self._guard.require_on("delete", schedule)
+        await self._guard.require_on("delete", schedule, resource="schedule")
         if schedule.is_declared and not force:
             raise InvalidOption(
                 f"Schedule {name!r} is declared in code, so the next worker to start would recreate it. "
@@ -203,10 +203,12 @@ class Schedules:
 
         Raises:
             UnknownSchedule: The schedule does not exist.
-            PolicyDenied: The policy denies the `enqueue` action.
+            PolicyDenied: The policy denies the `read` action on the schedule, or the
+                `enqueue` action.
         """
         name = check_string(name, "name")
         envelope = await self._store.schedules.envelope(name)
+        await self._guard.require_on("read", envelope, resource="schedule")
         meta = {**envelope.meta, **schedule_meta(name, self._services.clock.now())}
         accepted = await self._pipeline.accept(envelope.model_copy(update={"meta": meta}))
         await self._audit.record_done(

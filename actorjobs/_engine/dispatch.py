@@ -230,30 +230,47 @@ class DispatchPipeline:
             self._services.events.accepted_in(tx, dispatches)
         return results
 
-    def accept_in(self, envelopes: Sequence[Envelope], tx: Transaction) -> Sequence[Accepted]:
+    def accept_in(
+        self,
+        envelopes: Sequence[Envelope],
+        tx: Transaction,
+        *,
+        run_sync: Callable[[Callable[[], Awaitable[None]]], None],
+    ) -> Sequence[Accepted]:
         """Accept the envelopes atomically in the caller's synchronous transaction.
 
-        This runs in the caller's thread.
+        This runs in the caller's thread. `run_sync` runs the policy on the event loop.
 
         Raises:
-            InvalidOption: The runtime has a policy or dispatch middleware.
+            InvalidOption: The runtime has dispatch middleware.
+            PolicyDenied: The policy denies a dispatch.
         """
-        services = self._services
-        if self._authorize or self._middleware:
+        if self._middleware:
             raise InvalidOption(
-                "Cannot dispatch in a synchronous transaction, because the policy and dispatch middleware run on "
-                "the event loop. Use `await dispatch(..., tx=...)` instead."
+                "Cannot dispatch in a synchronous transaction, because dispatch middleware runs on the event loop. "
+                "Use `await dispatch(..., tx=...)` instead."
             )
         tx = resolve_transaction(tx)
         completed = [self._complete(envelope) for envelope in envelopes]
+        if self._authorize:
+            run_sync(partial(_authorize_all, self._authorize, completed))
         check_dependents(completed, self._services.registry.jobs, self._services.clock.now())
-        with services.tracer.trace_dispatch(completed, is_batch=True) as traced:
+        return self._commit_in(completed, tx)
+
+    def _commit_in(self, envelopes: Sequence[Envelope], tx: Transaction) -> Sequence[Accepted]:
+        services = self._services
+        with services.tracer.trace_dispatch(envelopes, is_batch=True) as traced:
             with self._measure(traced) as results:
                 results.extend(services.store.dispatches.insert_in(traced, tx))
             services.events.accepted_in(tx, list(zip(traced, results, strict=True)))
             if len(results) == 1 and results[0].existing:
                 services.tracer.mark_existing(results[0])
             return results
+
+
+async def _authorize_all(authorize: Authorizer, envelopes: Sequence[Envelope]) -> None:
+    for envelope in envelopes:
+        await authorize(envelope)
 
 
 def prepare_envelope(envelope: Envelope, registry: Registry) -> Envelope:

@@ -1,4 +1,4 @@
-"""Authorization policies for runs, queues, and schedules.
+"""Authorization policies and their enforcement.
 
 Checks fail closed, so a policy that raises or times out denies access.
 """
@@ -13,25 +13,35 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, Protocol, TypeAlias
 
-from actorjobs._jobs.dispatch.routing import current_tenant, external_publisher
+from actorjobs._jobs.dispatch.routing import current_tenant, external_publisher, is_anonymous
 from actorjobs._jobs.partition_key import limit_name, limit_value
 from actorjobs._model.run import Envelope, Run
 from actorjobs.errors import InvalidOption, PolicyDenied
 
 logger = logging.getLogger("actorjobs.policy")
 
-Action: TypeAlias = Literal["enqueue", "read", "cancel", "replay", "retry", "reschedule", "send", "delete", "pause"]
+Action: TypeAlias = Literal[
+    "enqueue", "read", "cancel", "replay", "retry", "reschedule", "send", "delete", "pause", "record"
+]
 """The operation that a `Policy` is authorizing.
 
 - `"enqueue"`: Dispatch a run, or create a schedule that dispatches runs.
-- `"read"`: Fetch, list, or count runs, batches, or schedules.
-- `"cancel"`, `"reschedule"`, `"delete"`: Apply that operation to a run.
+- `"read"`: Fetch, list, or count resources. Creating a batch or adding to one also
+  requires this action on the batch.
+- `"cancel"`, `"reschedule"`, `"delete"`: Apply that operation to the resource.
 - `"replay"`: Create a new run (`Access.envelope`) from an existing run. `"enqueue"` is
   not checked for the new run.
 - `"retry"`: Reopen a finished run.
 - `"send"`: Send a message to a run.
 - `"pause"`: Pause, resume, or scale a queue, change a limit, or pause or resume a
   schedule.
+- `"record"`: Write a custom entry to the audit log.
+"""
+
+Resource: TypeAlias = Literal["run", "batch", "schedule", "queue", "limit", "audit_log", "namespace"]
+"""The kind of object that an `Action` applies to.
+
+`"namespace"` stands for `Runtime.check_pending`, `diagnose`, and `rotate_keys`.
 """
 
 POLICY_TIMEOUT: Final = 5.0
@@ -44,12 +54,16 @@ class Access:
 
     Listing or counting runs is authorized in two stages. The query is checked first,
     with the filter's tenant and without `run` or `envelope`. Then each matching run is
-    checked.
+    checked. If the policy denies a query that names no tenant, the query is limited to
+    the caller's tenant and checked again.
 
     Attributes:
         action: The requested operation.
+        resource: The kind of object that the operation applies to.
         caller: The `current_tenant()` of the calling code, or `None`.
-        tenant: The tenant that owns the run, batch, or schedule, or `None`.
+        is_anonymous: Whether the caller is a web request for which an integration
+            resolved no tenant. `caller` is then `None`, as it is for an operator.
+        tenant: The tenant that owns the resource, or `None`.
         job: The job name, if the request concerns a single job.
         queue: The queue name, if the request concerns a single queue.
         run: The existing run that the operation applies to, if any.
@@ -62,7 +76,9 @@ class Access:
     """
 
     action: Action
+    resource: Resource = "run"
     caller: str | None
+    is_anonymous: bool = False
     tenant: str | None = None
     job: str | None = None
     queue: str | None = None
@@ -90,16 +106,17 @@ class Policy(Protocol):
 
     Pass any object with an `allows` method as `Runtime(policy=...)`. A denied operation
     raises `PolicyDenied`, and lists omit the runs that the caller may not read. Without
-    a policy, everything is allowed.
+    a policy, everything is allowed. To keep tenants apart, use or extend
+    `TenantIsolation`.
 
     Example:
         ```python
-        class OwnTenantOnly:
-            async def allows(self, access: aj.types.Access) -> bool:
-                return access.caller in (None, access.tenant)
+        class NoDeletions:
+            def allows(self, access: aj.types.Access) -> bool:
+                return access.action != "delete"
 
 
-        runtime = aj.Runtime(jobs=[send_welcome], policy=OwnTenantOnly())
+        runtime = aj.Runtime(jobs=[send_welcome], policy=NoDeletions())
         ```
     """
 
@@ -119,6 +136,46 @@ class Policy(Protocol):
         ...
 
 
+class TenantIsolation:
+    """A `Policy` that confines each tenant to its own runs, batches, and schedules.
+
+    - A caller with a tenant can do anything to that tenant's runs, batches, and
+      schedules, and its lists and counts include only those. It has no access to queues,
+      limits, or the audit log.
+    - A web request for which an integration resolved no tenant is anonymous. It can only
+      dispatch runs without a tenant, and read such runs by ID.
+    - Any other caller without a tenant is an operator, who can do anything. This
+      includes the CLI, a run without a tenant, and a route without the tenant middleware.
+
+    See `docs/jobs/multi-tenancy.md`.
+
+    Example:
+        ```python
+        runtime = aj.Runtime(jobs=[send_welcome], policy=aj.TenantIsolation())
+        ```
+    """
+
+    def allows(self, access: Access, /) -> bool:
+        """Decide whether an operation is allowed. A subclass can add its own rules.
+
+        Args:
+            access: The operation, the caller, and the target.
+
+        Returns:
+            `True` if the operation is allowed.
+        """
+        if access.is_anonymous:
+            if access.resource != "run" or access.tenant is not None:
+                return False
+            is_read_by_id = access.action == "read" and access.run is not None
+            return is_read_by_id or access.action == "enqueue"
+        if access.caller is None:
+            return True
+        if not access.tenant:  # In a filter, an empty name selects the runs without a tenant.
+            return False
+        return access.tenant == access.caller and access.resource in ("run", "batch", "schedule")
+
+
 class PolicyFailed(PolicyDenied):
     """The policy raised an error or timed out while checking a published job."""
 
@@ -132,52 +189,74 @@ class Guard:
         self._policy = policy
         self.is_enabled = policy is not None
 
-    async def enqueue(self, envelope: Envelope) -> None:
-        """Raise `PolicyDenied` unless the envelope may be dispatched."""
+    async def enqueue(self, envelope: Envelope, resource: Resource = "run") -> None:
+        """Raise `PolicyDenied` unless the envelope may be dispatched or scheduled."""
         if self._policy is not None:
-            access = _access("enqueue", envelope, envelope=envelope)
+            access = _access_to("enqueue", resource, envelope, envelope)
             publisher = external_publisher.get()
             if publisher is not None:
                 access = replace(access, is_external=True, publisher=publisher.user)
             await self._check(access)
 
     async def require(
-        self, action: Action, *, tenant: str | None = None, job: str | None = None, queue: str | None = None
+        self,
+        action: Action,
+        resource: Resource,
+        *,
+        tenant: str | None = None,
+        job: str | None = None,
+        queue: str | None = None,
     ) -> None:
         """Raise `PolicyDenied` unless the action is allowed for this tenant, job, and queue."""
         if self._policy is not None:
-            await self._check(Access(action=action, caller=current_tenant(), tenant=tenant, job=job, queue=queue))
+            await self._check(_access(action, resource, tenant=tenant, job=job, queue=queue))
 
-    async def require_on(self, action: Action, target: Target, envelope: Envelope | None = None) -> None:
+    async def require_on(
+        self, action: Action, target: Target, envelope: Envelope | None = None, *, resource: Resource = "run"
+    ) -> None:
         """Raise `PolicyDenied` unless the action is allowed on the target.
 
         For a replay, `envelope` is the new run.
         """
         if self._policy is not None:
-            await self._check(_access(action, target, envelope=envelope))
+            await self._check(_access_to(action, resource, target, envelope))
 
     async def limit(self, key: str) -> None:
         """Raise `PolicyDenied` unless the limit with this key may be changed."""
         name = limit_name(key)
         value = limit_value(key) or ""
         tenant, job, queue = (value if name == kind else None for kind in ("tenant", "job", "queue"))
-        await self.require("pause", tenant=tenant, job=job, queue=queue)
+        await self.require("pause", "limit", tenant=tenant, job=job, queue=queue)
 
-    async def may_read(self, target: Target) -> bool:
-        """Return `True` if the run or schedule may appear in a list."""
-        return self._policy is None or await self._allows(_access("read", target))
+    async def find_scope(self, resource: Resource, *, job: str | None = None, queue: str | None = None) -> str | None:
+        """Return the caller's tenant if the policy denies it a query across all tenants.
 
-    async def may_list(self, tenant: str | None) -> bool:
-        """Return `True` if the caller has read access to this tenant."""
-        return self._policy is None or await self._allows(Access(action="read", caller=current_tenant(), tenant=tenant))
+        This grants nothing. The query or its results must still be checked.
+        """
+        caller = current_tenant()
+        if self._policy is None or caller is None:
+            return None
+        decision = await self._decide(_access("read", resource, job=job, queue=queue))
+        return caller if decision is False else None
+
+    async def may_read(self, target: Target, resource: Resource = "run") -> bool:
+        """Return `True` if the run or schedule may be read."""
+        return self._policy is None or await self._allows(_access_to("read", resource, target))
+
+    async def may_list(self, resource: Resource, tenant: str | None) -> bool:
+        """Return `True` if the caller may list this tenant's runs or batches."""
+        return self._policy is None or await self._allows(_access("read", resource, tenant=tenant))
+
+    async def may_discover(self, run: Run) -> bool:
+        """Return `True` if a run may be revealed to a caller that did not provide its ID."""
+        return await self.may_list("run", run.tenant) and await self.may_read(run)
 
     async def _check(self, access: Access) -> None:
         allowed = await self._decide(access)
         if allowed is None and access.is_external:  # No caller is there to retry, so the worker must.
             raise PolicyFailed("The application's policy raised an error or timed out. See the worker's log.")
         if not allowed:
-            target = access.job or access.queue or "runs"
-            raise PolicyDenied(f"The application's policy denied the {access.action!r} action on {target!r}.")
+            raise PolicyDenied(_describe_denial(access))
 
     async def _allows(self, access: Access) -> bool:
         return bool(await self._decide(access))
@@ -198,8 +277,23 @@ class Guard:
         return allowed is True if time.monotonic() - started_at < POLICY_TIMEOUT else None
 
 
-def _access(action: Action, target: Target, **details: Any) -> Access:
-    details["run"] = target if isinstance(target, Run) else None
-    return Access(
-        action=action, caller=current_tenant(), tenant=target.tenant, job=target.job, queue=target.queue, **details
+def _access(action: Action, resource: Resource, **details: Any) -> Access:
+    return Access(action=action, resource=resource, caller=current_tenant(), is_anonymous=is_anonymous(), **details)
+
+
+def _access_to(action: Action, resource: Resource, target: Target, envelope: Envelope | None = None) -> Access:
+    run = target if isinstance(target, Run) else None
+    return _access(
+        action, resource, tenant=target.tenant, job=target.job, queue=target.queue, run=run, envelope=envelope
     )
+
+
+def _describe_denial(access: Access) -> str:
+    name = access.job or access.queue
+    target = f"the {access.resource!r} resource" if name is None else repr(name)
+    message = f"The application's policy denied the {access.action!r} action on {target}."
+    if access.is_anonymous:
+        return f"{message} The request has no tenant. Authenticate it, or use `with aj.tenant(...)`."
+    if access.caller is not None:
+        return f"{message} The caller is tenant {access.caller!r}."
+    return message

@@ -27,6 +27,6 @@ async def _authorize(services: Services, envelope: Envelope) -> None:
         ids.append(parse_batch_id(envelope.batch))
     if ids:
         for tenant in (await store.batches.tenants(ids)).values():
-            await guard.require("read", tenant=tenant)
+            await guard.require("read", "batch", tenant=tenant)
     if envelope.replay_of is not None:  # Setting `replay_of` by hand also modifies the original run.
         await guard.require_on("replay", await store.runs.get(envelope.replay_of), envelope)

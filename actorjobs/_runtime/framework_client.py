@@ -110,7 +110,11 @@ class FrameworkClient(Client):
 
     def read(self, run_id: str) -> tuple[Run, Sequence[Attempt]]:
         """Return a run and its attempts, as visible to this thread's transaction."""
-        return self.run(lambda: resolve_sync(self.store.runs.with_attempts(run_id)))
+        run, attempts = self.run(lambda: resolve_sync(self.store.runs.with_attempts(run_id)))
+        guard = self.services.guard
+        if guard.is_enabled:
+            self.bridge.call_async(partial(guard.require_on, "read", run))
+        return run, attempts
 
     async def call(self, work: Callable[[], T]) -> T:
         """Call a function in the thread that has the caller's connection."""
@@ -181,8 +185,8 @@ class _Pipeline(DispatchPipeline):
         )
         self._client = client
 
-    def accept_in(self, envelopes: Sequence[Envelope], tx: Transaction) -> Sequence[Accepted]:
-        return self._client.run(partial(super().accept_in, envelopes, tx))
+    def _commit_in(self, envelopes: Sequence[Envelope], tx: Transaction) -> Sequence[Accepted]:
+        return self._client.run(partial(super()._commit_in, envelopes, tx))
 
     async def _insert_with_wait(self, envelopes: Sequence[Envelope], wait: DispatchWait) -> Sequence[Accepted]:
         bridge = self._client.bridge

@@ -569,6 +569,7 @@ class Runtime(DispatchMixin, Dispatcher):
 
         Raises:
             InvalidOption: The name, the key, or a callback is invalid.
+            PolicyDenied: The policy denies access to the tenant's batches.
 
         Example:
             ```python
@@ -777,7 +778,7 @@ class Runtime(DispatchMixin, Dispatcher):
         """
         from actorjobs._admin.diagnostics.pending import check_pending
 
-        await self._options.guard.require("read")
+        await self._options.guard.require("read", "namespace")
         return await check_pending(self._session.store, self._registry)
 
     async def rotate_keys(self, *, dry_run: bool = False, decrypt: bool = False) -> Rotation:
@@ -799,7 +800,7 @@ class Runtime(DispatchMixin, Dispatcher):
             PolicyDenied: The policy does not allow reading all runs.
             StoreUnavailable: The database is unavailable.
         """
-        await self._options.guard.require("read")
+        await self._options.guard.require("read", "namespace")
         rotator = self._session.store.rotator(decrypt=decrypt, dry_run=dry_run)
         if not dry_run:
             action = "decrypt" if decrypt else "rotate keys"
@@ -821,7 +822,7 @@ class Runtime(DispatchMixin, Dispatcher):
         """
         from actorjobs._admin.diagnostics.doctor import diagnose, diagnose_broker, repair_store
 
-        await self._options.guard.require("read")
+        await self._options.guard.require("read", "namespace")
         session = self._session
         repaired: list[Finding] = []
         if repair:
@@ -906,17 +907,19 @@ class Runtime(DispatchMixin, Dispatcher):
         envelope = with_step_key(envelope)
         if tx is None:
             return self.run_sync(lambda: self._accept(envelope))
-        return self._blocking_client.pipeline.accept_in([envelope], tx)[0]
+        return self._blocking_client.pipeline.accept_in([envelope], tx, run_sync=self.run_sync)[0]
 
     def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
         envelopes = with_step_keys(envelopes)
         if tx is None:
             return self.run_sync(lambda: self._accept_many(envelopes))
-        return self._blocking_client.pipeline.accept_in(envelopes, tx)
+        return self._blocking_client.pipeline.accept_in(envelopes, tx, run_sync=self.run_sync)
 
     def _read_sync(self, run_id: str) -> tuple[Run, Sequence[Attempt]]:
         """Return a run and its attempts, from a thread other than the event loop's."""
-        return self.run_sync(lambda: self._session.store.runs.with_attempts(run_id))
+        run, attempts = self.run_sync(lambda: self._session.store.runs.with_attempts(run_id))
+        self.run_sync(lambda: self._options.guard.require_on("read", run))
+        return run, attempts
 
     def run_sync(self, make: Callable[[], Awaitable[T]]) -> T:
         """Call an async function on the runtime's event loop from another thread.

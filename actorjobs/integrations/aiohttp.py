@@ -19,7 +19,7 @@ try:
 except ModuleNotFoundError as missing:
     raise ImportError("The aiohttp integration requires aiohttp. Install actorjobs[aiohttp].") from missing
 
-from actorjobs._jobs.dispatch.routing import tenant
+from actorjobs._jobs.dispatch.routing import set_request_tenant
 from actorjobs._runtime.external.producer import Producer
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.validation import with_usage
@@ -75,7 +75,8 @@ async def trace_middleware(request: web.Request, handler: Handler) -> web.Stream
 def tenant_middleware(resolve: Resolve[web.Request]) -> Middleware:
     """Create a middleware that sets the current tenant for each request.
 
-    An invalid tenant name results in a 400 response.
+    A request without a tenant is anonymous, which `TenantIsolation` restricts. An
+    invalid tenant name results in a 400 response.
 
     Args:
         resolve: A sync or async function that takes the request and returns a `Tenant`
@@ -92,7 +93,8 @@ def tenant_middleware(resolve: Resolve[web.Request]) -> Middleware:
             name = await resolve_tenant(request, resolve)
         except InvalidOption as error:
             raise web.HTTPBadRequest(text=str(error)) from None
-        with tenant(name):
-            return await handler(request)
+        # aiohttp gives each request its own task, which writes a streamed body after the middleware has returned.
+        set_request_tenant(name)
+        return await handler(request)
 
     return within_tenant

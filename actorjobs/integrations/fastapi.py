@@ -31,7 +31,7 @@ except ModuleNotFoundError as missing:
 
 from actorjobs._jobs.context import running_context
 from actorjobs._jobs.declare.injection import REQUEST_PARAMETERS, Supply
-from actorjobs._jobs.dispatch.routing import tenant
+from actorjobs._jobs.dispatch.routing import request_tenant
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs.errors import Fail, InvalidOption
 from actorjobs.integrations.starlette import TenantMiddleware, TraceMiddleware, lifespan
@@ -42,7 +42,8 @@ __all__ = ["Dependencies", "TenantMiddleware", "TraceMiddleware", "lifespan", "w
 def within_tenant(dependency: Callable[..., Any]) -> Callable[..., AsyncGenerator[str | None]]:
     """Create a dependency that sets the current tenant for the request.
 
-    An invalid tenant name results in a 400 response.
+    A request without a tenant is anonymous, which `TenantIsolation` restricts. An
+    invalid tenant name results in a 400 response.
 
     Args:
         dependency: A FastAPI dependency that returns a `Tenant` or `None`.
@@ -58,7 +59,7 @@ def within_tenant(dependency: Callable[..., Any]) -> Callable[..., AsyncGenerato
             raise HTTPException(400, str(error)) from None
         # The dependency must be `async def` to run in the request's task, so that the
         # endpoint inherits the tenant.
-        with tenant(checked):
+        with request_tenant(checked):
             yield checked
 
     return within

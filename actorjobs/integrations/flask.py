@@ -14,7 +14,7 @@ import os
 import threading
 import traceback
 import weakref
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext
 from contextvars import Context
 from functools import cached_property, partial
@@ -25,14 +25,21 @@ from actorjobs._support.framework_hooks import runtime_openers
 from actorjobs._support.validation import Tenant
 
 try:
-    from flask import Flask, Request, current_app, has_app_context, request
+    from flask import Flask, Request, Response, after_this_request, current_app, has_app_context, request
     from werkzeug.exceptions import BadRequest
+    from werkzeug.wsgi import ClosingIterator
 except ModuleNotFoundError as missing:
     raise ImportError("The Flask integration requires Flask. Install actorjobs[flask].") from missing
 
 from actorjobs._imports import CLIENT_MODULES, preload
 from actorjobs._jobs.context import running_context
-from actorjobs._jobs.dispatch.routing import application_dispatchers, find_dispatcher, tenant
+from actorjobs._jobs.dispatch.routing import (
+    application_dispatchers,
+    current_tenant,
+    find_dispatcher,
+    request_tenant,
+    tenant,
+)
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._runtime.inline.perform import LocalBackend
 from actorjobs._runtime.runtime import Runtime, get_definitions
@@ -81,8 +88,9 @@ class ActorJobs:
             runtime: The runtime to dispatch through.
             app: An application to pass to `init_app`.
             tenant: A function that takes the request and returns the tenant for the
-                view, or `None`. It runs after the `before_request` functions and may
-                call `abort()`. An invalid name results in a 400 response.
+                view, or `None` for an anonymous request. It runs after the
+                `before_request` functions and may call `abort()`. An invalid name
+                results in a 400 response.
 
         Raises:
             InvalidOption: `runtime` is not a `Runtime`.
@@ -159,15 +167,40 @@ class ActorJobs:
         # Opening a SQLite store can need the write lock, which the view's own transaction may hold by then.
         if not self.runtime.is_open and find_dispatcher("") is self.runtime and self._is_embedded:
             self._open()
-        with ExitStack() as stack:
-            stack.enter_context(within_trace_of({name.lower(): value for name, value in request.headers.items()}))
-            if self._resolve_tenant is not None and request.routing_exception is None:
-                name = self._resolve_tenant(request)
-                try:
-                    stack.enter_context(tenant(None if name is None else check_tenant(name)))
-                except InvalidOption as error:
-                    raise BadRequest(str(error)) from None
-            return call(*args)
+        with within_trace_of({name.lower(): value for name, value in request.headers.items()}):
+            if self._resolve_tenant is None or request.routing_exception is not None:
+                return call(*args)
+            resolved = self._resolve_tenant(request)
+            try:
+                name = None if resolved is None else check_tenant(resolved)
+            except InvalidOption as error:
+                raise BadRequest(str(error)) from None
+            after_this_request(partial(_keep_tenant, name))
+            with request_tenant(name):
+                return call(*args)
+
+
+def _keep_tenant(name: str | None, response: Response) -> Response:
+    """Apply a request's tenant to the code that the server calls after the view has returned."""
+    if response.is_streamed and not response.direct_passthrough:
+        body = response.response
+        response.response = ClosingIterator(_stream_as(name, body), getattr(body, "close", None))
+    vars(response)["close"] = request_tenant(name)(response.close)  # This calls the `call_on_close` functions.
+    return response
+
+
+def _stream_as(name: str | None, body: Iterable[Any]) -> Iterator[Any]:
+    """Produce each chunk as the request's tenant, which must not leak into the server's thread in between."""
+    chunks = iter(body)
+    current = name
+    while True:
+        with request_tenant(name), tenant(current):
+            try:
+                chunk = next(chunks)
+            except StopIteration:
+                return
+            current = current_tenant()  # The body may yield inside its own `tenant` block.
+        yield chunk
 
 
 def _open_on_demand(runtime: object) -> None:

@@ -13,7 +13,7 @@ Example:
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, TypeAlias, TypeVar, overload
 
@@ -26,7 +26,7 @@ try:
 except ModuleNotFoundError as missing:
     raise ImportError("The Starlette integration requires Starlette. Install actorjobs[starlette].") from missing
 
-from actorjobs._jobs.dispatch.routing import tenant
+from actorjobs._jobs.dispatch.routing import marking_anonymous, request_tenant, tenant
 from actorjobs._runtime.external.producer import Producer
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.validation import with_usage
@@ -100,8 +100,8 @@ class TraceMiddleware:
 class TenantMiddleware:
     """ASGI middleware that sets the current tenant for each request.
 
-    An invalid tenant name results in a 400 response, or closes a WebSocket with code
-    1008.
+    A request without a tenant is anonymous, which `TenantIsolation` restricts. An
+    invalid tenant name results in a 400 response, or closes a WebSocket with code 1008.
 
     Args:
         app: The ASGI application to wrap.
@@ -127,8 +127,19 @@ class TenantMiddleware:
         except HTTPException as error:
             await _build_rejection(scope, error)(scope, receive, send)
         else:
-            with tenant(name):
-                await self._app(scope, receive, send)
+            with request_tenant(name):
+                await self._app(scope, _without_tenant(receive), _without_tenant(send))
+
+
+def _without_tenant(channel: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+    """Wrap `receive` or `send` to hide the request's tenant from the server."""
+
+    async def call(*args: Any) -> Any:
+        # After a large body, uvicorn 0.58 starts the connection's next request in a copy of this context.
+        with tenant(None), marking_anonymous(False):
+            return await channel(*args)
+
+    return call
 
 
 def _build_rejection(scope: Scope, error: HTTPException) -> ASGIApp:

@@ -26,6 +26,7 @@ from starlette.types import Message, Receive, Scope, Send
 
 from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._admin.operators.redaction import RedactorRegistry
+from actorjobs._jobs.dispatch.routing import marking_anonymous
 from actorjobs._model.principal import Via, acting_as
 from actorjobs._model.run import shorten_id
 from actorjobs._runtime.runtime import Runtime, get_definitions
@@ -252,7 +253,8 @@ class Dashboard:
             scope = _fix_litestar_scope(scope)
         if scope["type"] == "http" and scope["path"] == scope.get("root_path"):
             scope = {**scope, "path": f"{scope['path']}/"}
-        await self._app(scope, receive, send_with_headers if scope["type"] == "http" else send)
+        with marking_anonymous(False):  # The dashboard authenticates its own users.
+            await self._app(scope, receive, send_with_headers if scope["type"] == "http" else send)
 
     def close_streams(self) -> None:
         """End the live-update streams of open pages within a second.

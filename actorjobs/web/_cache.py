@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
+from actorjobs._jobs.dispatch.routing import current_tenant
 from actorjobs._tasks import start_task
 
 T = TypeVar("T")
@@ -68,6 +69,7 @@ class QueryCache:
 async def _get_or_load(
     entries: dict[str, _Entry], key: str, ttl: float, load: Callable[[], Coroutine[Any, Any, T]]
 ) -> T:
+    key = f"{current_tenant()!r} {key}"  # A policy may show each tenant different results.
     entry = entries.get(key)
     if entry is None or (entry.task.done() and (entry.task.exception() is not None or entry.is_expired(ttl))):
         if len(entries) >= MAX_ENTRIES:

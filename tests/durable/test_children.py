@@ -333,15 +333,11 @@ async def test_waiting_for_batch_suggests_after_option(runtime: aj.Runtime, cloc
 
 
 async def test_policy_applies_to_awaited_runs(sqlite_url: str, clock: aj.VirtualClock) -> None:
-    class OwnTenantOnly:
-        def allows(self, access: aj.types.Access) -> bool:
-            return access.caller in (None, access.tenant)
-
     async def parent(ctx: aj.DurableContext) -> str:
         return await ctx.wait_for(secret)
 
     bodies[:] = [parent]
-    async with aj.Runtime(store=sqlite_url, jobs=JOBS, clock=clock, policy=OwnTenantOnly()):
+    async with aj.Runtime(store=sqlite_url, jobs=JOBS, clock=clock, policy=aj.TenantIsolation()):
         secret = await work.options(tenant="acme").dispatch("secret")
         own, foreign = [await handle.options(tenant=tenant).dispatch() for tenant in ("acme", "globex")]
         await clock.advance(minutes=5)

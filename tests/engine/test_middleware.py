@@ -43,15 +43,15 @@ def double_in_thread(payload: Work) -> int:
 # --- policy ----------------------------------------------------------------------------------------------------------
 
 
-class OwnTenantOnly:
-    """A policy that restricts callers to their tenant, unless they have none."""
+class RecordingIsolation:
+    """An async policy that isolates tenants and records its requests."""
 
     def __init__(self) -> None:
         self.requests: list[aj.types.Access] = []
 
     async def allows(self, access: aj.types.Access) -> bool:
         self.requests.append(access)
-        return access.caller in (None, access.tenant)
+        return aj.TenantIsolation().allows(access)
 
 
 class Denies:
@@ -63,7 +63,7 @@ class Denies:
 
 
 async def test_tenant_can_access_only_its_own_runs(make_runtime: MakeRuntime) -> None:
-    policy = OwnTenantOnly()
+    policy = RecordingIsolation()
     async with make_runtime(double, policy=policy).client() as runtime:
         with aj.tenant("acme"):
             acme_run = await double.dispatch(Work(n=1))
@@ -77,11 +77,7 @@ async def test_tenant_can_access_only_its_own_runs(make_runtime: MakeRuntime) ->
                 with pytest.raises(aj.errors.PolicyDenied):
                     await forbidden()
             with pytest.raises(aj.errors.PolicyDenied):
-                await runtime.runs.list()
-            with pytest.raises(aj.errors.PolicyDenied):
                 await runtime.runs.list(tenant="rival")
-            with pytest.raises(aj.errors.PolicyDenied):
-                await runtime.runs.counts()
             assert [run.id for run in await runtime.runs.list(tenant="acme")] == [acme_run.id]
             assert (await runtime.runs.counts(tenant="acme")).states[aj.RunState.QUEUED] == 1
         assert (await rival_run.run()).state is aj.RunState.QUEUED
@@ -92,7 +88,7 @@ async def test_tenant_can_access_only_its_own_runs(make_runtime: MakeRuntime) ->
 @pytest.mark.slow
 async def test_run_cannot_be_accessed_through_another_run(make_runtime: MakeRuntime) -> None:
     """Dependencies, replays, filtered pages and error groups could all leak a run."""
-    async with make_runtime(double, policy=OwnTenantOnly()) as runtime:
+    async with make_runtime(double, policy=aj.TenantIsolation()) as runtime:
         with aj.tenant("rival"):
             rival_run = await double.dispatch(Work(n=21))
             failed = await double.dispatch(Work(n=-1))
@@ -129,7 +125,7 @@ async def spy(ctx: aj.DurableContext, run_id: str) -> int:
 
 
 async def test_a_handler_waits_only_for_runs_that_it_may_read(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(double, spy, policy=OwnTenantOnly()) as runtime:
+    async with make_runtime(double, spy, policy=aj.TenantIsolation()) as runtime:
         rival_run = await double.options(tenant="rival").dispatch(Work(n=21))
         assert await (await spy.options(tenant="rival").dispatch(rival_run.id)).result(timeout=60) == 42
         finished = await runtime.runs.wait((await spy.options(tenant="acme").dispatch(rival_run.id)).id, 60)
@@ -256,7 +252,7 @@ async def test_handlers_dispatch_for_their_own_tenant(make_runtime: MakeRuntime)
     async def parent(ctx: aj.JobContext) -> str:
         return (await ctx.dispatch(double, Work(n=4))).id
 
-    policy = OwnTenantOnly()
+    policy = RecordingIsolation()
     async with make_runtime(parent, double, policy=policy) as runtime:
         child = await (await parent.options(tenant="acme").dispatch()).result(timeout=60)
         assert (await runtime.runs.wait(child, timeout=60)).result == 8

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from contextlib import nullcontext, suppress
 
 from pydantic import BaseModel, Field
 
@@ -64,3 +65,10 @@ def greet(name: str) -> str:
 @aj.job("keys:isolated", isolation="process")
 def read_key_in_child(ctx: aj.JobContext) -> str:
     return ctx.idempotency_key
+
+
+@aj.job("isolation:read_in_child", isolation="process")
+async def read_as_in_child(run_id: str, tenant: str | None) -> bool:
+    with nullcontext() if tenant is None else aj.tenant(tenant), suppress(aj.errors.PolicyDenied):
+        return bool(await read_key_in_child.handle(run_id).run())
+    return False

@@ -78,11 +78,7 @@ async def test_assert_dispatched_accepts_an_id(recorded_jobs: RecordingDispatche
 
 
 async def test_tenant_zero_reaches_handlers_filters_and_policies(make_runtime: MakeRuntime) -> None:
-    class OwnTenantOnly:
-        async def allows(self, access: aj.types.Access) -> bool:
-            return access.caller in (None, access.tenant)
-
-    async with make_runtime(report, policy=OwnTenantOnly()) as runtime:
+    async with make_runtime(report, policy=aj.TenantIsolation()) as runtime:
         await report.options(tenant=1).dispatch()
         async with runtime.batch("reports", tenant=0) as batch:
             run = await batch.dispatch(report)

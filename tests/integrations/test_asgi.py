@@ -173,14 +173,14 @@ async def connect_websocket(app: Starlette, query: bytes) -> list[Message]:
 
 
 async def test_policy_receives_the_request_tenant(make_runtime: MakeRuntime) -> None:
-    class OwnTenantOnly:
+    class OnlyAcme:
         async def allows(self, access: aj.types.Access) -> bool:
             return access.caller == access.tenant == "acme"
 
     async def list_runs(request: Request) -> JSONResponse:
         return JSONResponse([run.id for run in await runtime.runs.list(tenant="acme")])
 
-    runtime = make_runtime(echo, policy=OwnTenantOnly())
+    runtime = make_runtime(echo, policy=OnlyAcme())
     app = make_app(runtime)
     app.routes.append(Route("/runs", list_runs))
     async with make_client(app) as http:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, assert_type
 
-from actorjobs import Envelope, JobContext, RunState, Schedule
+from actorjobs import Envelope, JobContext, RunState, Schedule, TenantIsolation
 from actorjobs._admin.bulk import BulkResult
 from actorjobs._admin.diagnostics.explain import Explanation
 from actorjobs._jobs.dispatch.chain import chain
@@ -72,7 +72,7 @@ async def batches_and_chains(runtime: Runtime) -> None:
 runtime = Runtime(jobs=[send_welcome, export, BuildReport, "myapp.jobs"], queues={"emails": 20}, schedules=schedules)
 
 
-class OwnTenantOnly:
+class AsyncPolicy:
     async def allows(self, access: Access) -> bool:
         assert_type(access.run, Run | None)
         return access.caller == access.tenant
@@ -95,7 +95,8 @@ async def observe(observation: Observation) -> None:
     assert_type(observation.state, RunState | None)
 
 
-guarded = Runtime(policy=OwnTenantOnly(), middleware=[timed], dispatch_middleware=[stamped], observers=[observe, print])
+guarded = Runtime(policy=AsyncPolicy(), middleware=[timed], dispatch_middleware=[stamped], observers=[observe, print])
+isolated = Runtime(policy=TenantIsolation())
 open_to_all = Runtime(policy=AllowAll())
 
 

@@ -208,7 +208,7 @@ async def load_details(services: Services, run: Run, only: Callable[[Run], bool]
     """
 
     async def may_see(other: Run) -> bool:
-        return (only is None or only(other)) and await services.guard.may_read(other)
+        return (only is None or only(other)) and await services.guard.may_discover(other)
 
     store = services.store
     snapshot = await load_snapshot(store, [run])

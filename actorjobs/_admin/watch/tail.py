@@ -76,8 +76,7 @@ class Tail:
 
     async def changes(self, since: datetime | None) -> AsyncIterator[Change]:
         """Yield changes forever, starting at `since` or now. Each poll is sorted."""
-        where = self._where
-        await authorize_listing(self._guard, where)
+        self._where = await authorize_listing(self._guard, self._where)
         if since is None:
             since = await self._store.now()
             await self._poll()

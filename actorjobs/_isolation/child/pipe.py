@@ -14,7 +14,7 @@ from typing import Any, Final, NoReturn
 from actorjobs._compat.asyncio import find_running_loop, get_loop_descriptors
 from actorjobs._isolation.messages import HEADER, Message, decode_error, from_json, pack, read_size, unpack
 from actorjobs._jobs.dispatch.batch import Batch, BatchClient, MatchPrior
-from actorjobs._jobs.dispatch.routing import RunReader, with_step_keys
+from actorjobs._jobs.dispatch.routing import RunReader, current_tenant, running_handler, with_step_keys
 from actorjobs._jobs.logs import RawLine
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, HistoryEntry, Run, RunState
 from actorjobs._model.streams import Source, StreamEntry
@@ -171,6 +171,8 @@ class Requests:
         self._run = run
 
     def send(self, method: str, **params: Any) -> Future[Any]:
+        if running_handler.get() is not None:  # The worker's policy must see the handler's `tenant` blocks.
+            params["tenant"] = current_tenant()
         return self.pipe.request(self._run, method, member=self._member, **params)
 
     def send_line(self, line: RawLine) -> None:

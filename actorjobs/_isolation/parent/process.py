@@ -20,6 +20,7 @@ from actorjobs._isolation.messages import Message, ProtocolError, encode_error
 from actorjobs._isolation.process_state import capture_environment
 from actorjobs._isolation.protocol import decode_result_message
 from actorjobs._isolation.request_handler import RequestHandler
+from actorjobs._jobs.dispatch.routing import current_tenant, tenant
 from actorjobs._jobs.options.isolation import Process
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason
@@ -325,7 +326,8 @@ class ChildProcess:
         try:
             if handler is None:
                 raise _attempt_finished_error()
-            response["value"] = await handler.route(request).handle(request)
+            with tenant(request.get("tenant", current_tenant())):
+                response["value"] = await handler.route(request).handle(request)
         except asyncio.CancelledError:
             response["error"] = encode_error(_attempt_finished_error())
         except Exception as error:

@@ -126,6 +126,8 @@ class ExternalPublisher(NamedTuple):
 external_publisher: ContextVar[ExternalPublisher | None] = ContextVar("actorjobs_publisher", default=None)
 """The sender of the job message that is being recorded, or `None` for other dispatches."""
 _tenant: ExpiringVar[str] = ExpiringVar("actorjobs_tenant")
+_is_anonymous_request = ContextVar("actorjobs_anonymous_request", default=False)
+"""Whether the caller serves a web request for which no tenant was resolved."""
 running_handler: ExpiringVar[RunningHandler] = ExpiringVar("actorjobs_context")
 _trace: ExpiringVar[Mapping[str, str]] = ExpiringVar("actorjobs_trace")
 _override: ExpiringVar[Dispatcher] = ExpiringVar("actorjobs_dispatcher")
@@ -161,7 +163,8 @@ def tenant(name: Tenant | None) -> Generator[None]:
 
     Args:
         name: The tenant, or `None` to clear it. An integer or a UUID is converted to a
-            string. A dispatch requires the name to have 1 to 128 characters.
+            string. A dispatch requires the name to have 1 to 128 characters. In a web
+            request that has no tenant, `None` leaves the caller anonymous.
 
     Raises:
         InvalidOption: The tenant is not a string, an integer, or a UUID.
@@ -176,6 +179,34 @@ def tenant(name: Tenant | None) -> Generator[None]:
         yield
 
 
+def is_anonymous() -> bool:
+    """Return `True` in a web request that has no tenant, outside any `tenant` block."""
+    return _is_anonymous_request.get() and _tenant.get() is None
+
+
+@contextmanager
+def marking_anonymous(anonymous: bool) -> Generator[None]:
+    """Set or clear the mark of an anonymous request for the duration of a block."""
+    token = _is_anonymous_request.set(anonymous)
+    try:
+        yield
+    finally:
+        _is_anonymous_request.reset(token)
+
+
+@contextmanager
+def request_tenant(name: str | None) -> Generator[None]:
+    """Serve a web request as its tenant, or anonymously if it has none."""
+    with tenant(name), marking_anonymous(name is None):
+        yield
+
+
+def set_request_tenant(name: str | None) -> None:
+    """Apply `request_tenant` to the rest of a task that serves a single request."""
+    _tenant.set(name)
+    _is_anonymous_request.set(name is None)
+
+
 def bind_handler(handler: RunningHandler, dispatcher: Dispatcher) -> Lifetime:
     """Bind an attempt's handler and dispatcher to the current `contextvars` context.
 
@@ -187,6 +218,8 @@ def bind_handler(handler: RunningHandler, dispatcher: Dispatcher) -> Lifetime:
     lifetime = Lifetime(handler.run_id, handler.tenant, handler.traceparent)
     current_lifetime.set(lifetime)
     _tenant.set(handler.tenant)
+    if _is_anonymous_request.get():  # A request has started the worker, or is performing the run inline.
+        _is_anonymous_request.set(False)
     running_handler.set(handler)
     _override.set(dispatcher)
     if effect_scope.get() is not None:  # A step is performing another run inline.

@@ -248,9 +248,13 @@ class BatchStore(Repository):
             return info
         raise RunNotFound(f"Batch {batch_id[:64]!r} does not exist in namespace {self._context.namespace!r}.")
 
-    async def list(self, *, name: str | None, limit: int, cursor: str | None) -> Sequence[BatchInfo]:
+    async def list(
+        self, *, name: str | None, limit: int, cursor: str | None, tenant: str | None = None
+    ) -> Sequence[BatchInfo]:
         """List batches, newest first, starting after the ID `cursor`."""
         conditions = [] if name is None else [batches.c.name == name]
+        if tenant is not None:
+            conditions.append(batches.c.tenant == tenant)
         if cursor is not None:
             conditions.append((batches.c.id if is_run_id(cursor) else id_text(batches.c.id)) < cursor)
         return await self._list(*conditions, limit=limit)

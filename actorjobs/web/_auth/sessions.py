@@ -53,7 +53,7 @@ class Sessions:
             return None
         session_id = secrets.token_urlsafe(32)
         with acting_as(user.name, via="dashboard"):
-            await self._runtime.audit.record("sign in", f"from {client_address(request)}")
+            await get_admin(self._runtime).audit_writer.record_start("sign in", f"from {client_address(request)}")
         mac = token_mac(token, session_id)
         await get_store(self._runtime).sessions.begin(
             _digest(session_id), truncate_name(user.name), mac, self._lifetime
@@ -118,7 +118,7 @@ class LoginThrottle:
         logger.warning("Authentication failed: %s", description)
         try:
             with acting_as("unknown", via=via):
-                await self._runtime.audit.record("sign in failed", description)
+                await get_admin(self._runtime).audit_writer.record_start("sign in failed", description)
         except ActorJobsError as error:
             logger.error("Cannot record the failed authentication in the audit log: %s", error)
 

@@ -120,7 +120,9 @@ class UserRedactor:
         require(self._user, "payloads")
         require(self._user, "secrets")
         run = await self._data.run(run_id)
-        await self._runtime.audit.record("reveal", f"run {run.id} of {run.job}", reason=reason, tenant=run.tenant)
+        await get_admin(self._runtime).audit_writer.record_start(
+            "reveal", f"run {run.id} of {run.job}", reason=reason, tenant=run.tenant
+        )
         return run
 
 

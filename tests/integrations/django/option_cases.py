@@ -40,6 +40,8 @@ class Options(TransactionTestCase):
             for denied in (lambda: double.dispatch_sync(1), lambda: runtime.run_sync(run.cancel)):
                 with pytest.raises(aj.errors.PolicyDenied):
                     denied()
+            with pytest.raises(aj.errors.PolicyDenied):
+                runtime._read_sync(run.id)  # The task backend's `get_result` calls this.
 
     def test_observers_see_only_committed_changes(self) -> None:
         observed.clear()

@@ -1,0 +1,257 @@
+"""Each web integration marks a request without a tenant as anonymous."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import suppress
+from typing import Any
+
+import flask
+import httpx
+import pytest
+import uvicorn
+from aiohttp import web
+from aiohttp.test_utils import TestClient, TestServer
+from fastapi import BackgroundTasks, Depends, FastAPI
+from starlette.applications import Starlette
+from starlette.background import BackgroundTask
+from starlette.middleware import Middleware
+from starlette.requests import HTTPConnection, Request
+from starlette.responses import Response, StreamingResponse
+from starlette.routing import Mount, Route, WebSocketRoute
+from starlette.websockets import WebSocket
+
+import actorjobs as aj
+from actorjobs.errors import PolicyDenied
+from actorjobs.integrations.aiohttp import tenant_middleware
+from actorjobs.integrations.fastapi import within_tenant
+from actorjobs.integrations.flask import ActorJobs
+from actorjobs.integrations.starlette import TenantMiddleware
+from actorjobs.web import Dashboard, User
+from actorjobs.web._cache import QueryCache
+from tests.conftest import MakeRuntime
+from tests.integrations.test_asgi import connect_websocket
+from tests.support.waiting import TIMEOUT_SECONDS
+
+CALLERS = ("anonymous", "acme", "anonymous", "globex")
+"""The sequence of requests, in which each must not affect the next."""
+
+
+@aj.job("web:export")
+async def export() -> None: ...
+
+
+class Probe(aj.TenantIsolation):
+    """A policy that reports the caller that it sees at each place in a request."""
+
+    def __init__(self) -> None:
+        self.runtime: aj.Runtime
+        self.run_id = ""
+        self._callers: list[str] = []
+        self._seen: dict[str, tuple[str, bool]] = {}
+
+    def allows(self, access: aj.types.Access, /) -> bool:
+        self._callers.append("anonymous" if access.is_anonymous else access.caller or "operator")
+        return super().allows(access)
+
+    async def read(self, place: str) -> None:
+        """Try to read acme's run."""
+        has_read = False
+        with suppress(PolicyDenied):
+            has_read = bool(await self.runtime.runs.get(self.run_id))
+        self._seen[place] = self._callers[-1], has_read
+
+    def read_sync(self, place: str) -> None:
+        self.runtime.run_sync(lambda: self.read(place))
+
+    async def check(self, caller: str, *places: str) -> None:
+        await self.read("after the request")
+        expected = dict.fromkeys(places, (caller, caller in ("acme", "operator")))
+        assert self._seen == expected | {"after the request": ("operator", True)}
+        self._seen.clear()
+
+    async def stream(self) -> AsyncIterator[bytes]:
+        yield b"first"
+        await self.read("body")
+        yield b"second"
+
+    async def start_task(self) -> None:
+        await asyncio.create_task(self.read("task"))
+
+
+@pytest.fixture
+async def probe(make_runtime: MakeRuntime) -> AsyncGenerator[Probe]:
+    probe = Probe()
+    async with make_runtime(export, policy=probe).client() as probe.runtime:
+        probe.run_id = (await export.options(tenant="acme").dispatch()).id
+        yield probe
+
+
+def query(caller: str) -> str:
+    return "" if caller == "anonymous" else f"tenant={caller}"
+
+
+def resolve(request: HTTPConnection) -> str | None:
+    return request.query_params.get("tenant")
+
+
+def connect(app: Any) -> httpx.AsyncClient:
+    return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://test")
+
+
+async def test_starlette(probe: Probe) -> None:
+    async def endpoint(request: Request) -> Response:
+        await probe.read("endpoint")
+        await probe.start_task()
+        return StreamingResponse(probe.stream(), background=BackgroundTask(probe.read_sync, "background"))
+
+    async def over_socket(websocket: WebSocket) -> None:
+        await websocket.accept()
+        await probe.read("socket")
+
+    routes = [Route("/", endpoint), WebSocketRoute("/socket", over_socket)]
+    app = Starlette(routes=routes, middleware=[Middleware(TenantMiddleware, resolve=resolve)])
+    async with connect(app) as http:
+        for caller in CALLERS:
+            await http.get(f"/?{query(caller)}")
+            await connect_websocket(app, query(caller).encode())
+            await probe.check(caller, "endpoint", "task", "body", "background", "socket")
+
+
+async def test_starlette_route_without_the_middleware_inherits_nothing(probe: Probe) -> None:
+    async def upload(request: Request) -> Response:
+        await request.body()
+        return Response()
+
+    async def other(request: Request) -> Response:
+        await probe.read("other route")
+        return Response()
+
+    middleware = [Middleware(TenantMiddleware, resolve=resolve)]
+    app = Starlette(routes=[Route("/upload", upload, methods=["POST"], middleware=middleware), Route("/other", other)])
+    server = uvicorn.Server(uvicorn.Config(app, log_config=None, lifespan="off", timeout_keep_alive=TIMEOUT_SECONDS))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        serving = asyncio.create_task(server.serve([listener]))
+        try:
+            async with httpx.AsyncClient(base_url=url, timeout=TIMEOUT_SECONDS) as http:
+                for caller in CALLERS:
+                    await http.post(f"/upload?{query(caller)}", content=bytes(1_000_000))
+                    await http.get("/other")  # This request reuses the connection.
+                    await probe.check("operator", "other route")
+        finally:
+            server.should_exit = True
+            await serving
+
+
+async def test_fastapi(probe: Probe) -> None:
+    app = FastAPI(dependencies=[Depends(within_tenant(resolve))])
+
+    @app.get("/")
+    def endpoint(background: BackgroundTasks) -> Response:
+        probe.read_sync("endpoint")
+        background.add_task(probe.read, "background")
+        return StreamingResponse(probe.stream())
+
+    @app.websocket("/socket")
+    async def over_socket(websocket: WebSocket) -> None:
+        await websocket.accept()
+        await probe.read("socket")
+        await probe.start_task()
+
+    async with connect(app) as http:
+        for caller in CALLERS:
+            await http.get(f"/?{query(caller)}")
+            await connect_websocket(app, query(caller).encode())
+            await probe.check(caller, "endpoint", "task", "body", "background", "socket")
+
+
+async def test_aiohttp(probe: Probe) -> None:
+    async def endpoint(request: web.Request) -> web.Response:
+        await probe.read("endpoint")
+        await probe.start_task()
+        return web.Response(body=probe.stream())
+
+    async def over_socket(request: web.Request) -> web.WebSocketResponse:
+        response = web.WebSocketResponse()
+        await response.prepare(request)
+        await probe.read("socket")
+        await response.close()
+        return response
+
+    async def without_middleware(request: web.Request) -> web.Response:
+        await probe.read("other route")
+        return web.Response()
+
+    api = web.Application(middlewares=[tenant_middleware(lambda request: request.query.get("tenant"))])
+    api.add_routes([web.get("/", endpoint), web.get("/socket", over_socket)])
+    app = web.Application()
+    app.add_subapp("/api", api)
+    app.add_routes([web.get("/other", without_middleware)])
+    async with TestClient(TestServer(app)) as http:
+        for caller in CALLERS:
+            async with http.ws_connect(f"/api/socket?{query(caller)}") as connection:
+                await connection.receive()
+            await (await http.get(f"/api/?{query(caller)}")).read()
+            await probe.check(caller, "endpoint", "task", "body", "socket")
+            await (await http.get("/other")).read()  # This request reuses the connection.
+            await probe.check("operator", "other route")
+
+
+async def test_flask(probe: Probe) -> None:
+    app = flask.Flask(__name__)
+    ActorJobs(probe.runtime, app, tenant=lambda request: request.args.get("tenant"))
+
+    def stream() -> Iterator[str]:
+        with aj.tenant("other"):
+            yield "first"
+            yield aj.current_tenant() or ""
+        probe.read_sync("body")
+
+    @app.get("/")
+    def view() -> flask.Response:
+        probe.read_sync("view")
+        body = flask.stream_with_context(stream()) if "context" in flask.request.args else stream()
+        response = flask.Response(body)
+        response.call_on_close(lambda: probe.read_sync("close"))
+        return response
+
+    def send(path: str) -> None:
+        with app.test_client().get(path) as response:
+            assert aj.current_tenant() is None  # The test client has read the first chunk.
+            assert response.text == "firstother"
+
+    for caller in CALLERS:
+        for path in ("/?", "/?context=1&"):
+            await asyncio.to_thread(send, path + query(caller))
+            await probe.check(caller, "view", "body", "close")
+
+
+async def test_dashboard_caches_results_per_tenant() -> None:
+    async def load() -> str | None:
+        return aj.current_tenant()
+
+    cache = QueryCache()
+    for name in (None, "acme", "globex"):
+        with aj.tenant(name):
+            assert await cache.recent("runs", load) == name
+
+
+async def test_dashboard_and_admin_api_use_their_own_permissions(probe: Probe) -> None:
+    def authorize(request: Request) -> User | None:
+        role = request.headers.get("x-role")
+        return User(name="ann", role=role) if role else None  # type: ignore[arg-type]
+
+    dashboard = Mount("/jobs", Dashboard(probe.runtime, authorize=authorize))
+    app = Starlette(routes=[dashboard], middleware=[Middleware(TenantMiddleware, resolve=resolve)])
+    async with connect(app) as http:
+        for path in ("/jobs/", "/jobs/queues", f"/jobs/runs/{probe.run_id}", f"/jobs/api/v1/runs/{probe.run_id}"):
+            assert (await http.get(path)).status_code in (401, 403)
+            assert (await http.get(path, headers={"x-role": "viewer"})).status_code == 200
+        # A tenant remains subject to the policy.
+        assert (await http.get("/jobs/queues?tenant=acme", headers={"x-role": "viewer"})).status_code == 403
+        cancel = f"/jobs/api/v1/runs/{probe.run_id}/cancel"
+        assert (await http.post(cancel, headers={"x-role": "viewer"}, json={})).status_code == 403
+        assert (await http.post(cancel, headers={"x-role": "operator"}, json={})).status_code == 200
