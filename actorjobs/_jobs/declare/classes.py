@@ -18,6 +18,7 @@ from typing_extensions import TypeVar, Unpack
 
 from actorjobs._codec import LIMITS
 from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.declare.attributes import check_attributes
 from actorjobs._jobs.declare.direct_calls import call_directly
 from actorjobs._jobs.declare.signature import (
     get_type_arguments,
@@ -38,12 +39,12 @@ from actorjobs._jobs.dispatch.request import (
 )
 from actorjobs._jobs.dispatch.routing import running_handler
 from actorjobs._jobs.options.chunk import Chunk
+from actorjobs._jobs.options.foreign import SCHEDULE_HINT
 from actorjobs._jobs.options.isolation import Isolation
 from actorjobs._jobs.options.limits import Limit
 from actorjobs._jobs.options.spec import (
     DEFAULT_QUEUE,
     JOB_CHECKS,
-    SCHEDULE_HINT,
     EnvelopeOptions,
     OnLeaseLoss,
     Options,
@@ -97,7 +98,9 @@ class Job(Generic[P, R, C]):
 
     A subclass without a `name` is abstract. Use an abstract class to share options, all
     of which are inherited except `routing_keys` and `title`. An invalid subclass raises
-    `InvalidOption` when it is defined.
+    `InvalidOption` when it is defined. That includes a misspelled option or hook, and
+    one from another job library, such as `max_retries` or `on_success`. Annotated,
+    uppercase, and underscored attributes are exempt from that check.
 
     Attributes:
         name: The job name. The naming rules of `@job` apply.
@@ -150,12 +153,14 @@ class Job(Generic[P, R, C]):
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Validate the subclass and create its definition."""
         with prefix_errors(cls.__name__):
-            _reject_cron(cls, kwargs)
+            if "cron" in kwargs:
+                raise InvalidOption(f"Unknown option 'cron'. {SCHEDULE_HINT}")
         super().__init_subclass__(**kwargs)
         caller = inspect.currentframe()
         local_names = caller.f_back.f_locals if caller and caller.f_back else {}
         with prefix_errors(cls.__name__):
             _make_constructor(cls)
+            check_attributes(cls, Job)
             if "name" in cls.__dict__:
                 _define_class(cls, local_names)
         for method in ("perform", "perform_chunk"):
@@ -520,15 +525,6 @@ def _dispatchable(
         if field.init and field.name not in values and field.default_factory is not dataclasses.MISSING:
             values[field.name] = field.default_factory()
     return Dispatchable(definition, constructor_args=constructor.bind(*args, **values)[0])
-
-
-def _reject_cron(cls: type, keywords: Mapping[str, Any]) -> None:
-    """Reject `cron` as an option. An annotated attribute belongs to the application."""
-    is_option = isinstance(vars(cls).get("cron"), str) and not any(
-        "cron" in get_annotations(owner) for owner in cls.__mro__
-    )
-    if is_option or "cron" in keywords:
-        raise InvalidOption(f"Unknown option 'cron'. {SCHEDULE_HINT}")
 
 
 def _make_constructor(cls: type[Job[Any, Any, Any]]) -> None:

@@ -15,6 +15,7 @@ from inspect import isfunction
 from typing import Annotated, Any, Final, Literal, Protocol, TypeAlias, TypedDict, cast, get_type_hints
 
 from actorjobs import _codec as codec
+from actorjobs._jobs.options.foreign import FOREIGN_HOOKS, FOREIGN_OPTIONS
 from actorjobs._jobs.options.isolation import Isolation, check_isolation
 from actorjobs._jobs.options.limits import Limit, check_limits
 from actorjobs._jobs.options.unique import Unique, check_unique
@@ -37,21 +38,6 @@ _TEN_YEARS: Final = 10 * 365 * 86400.0
 _YEARS: Final = range(1970, 9999)
 _MAX_TAGS: Final = 20
 _MAX_DEPENDENCIES: Final = 1000
-
-SCHEDULE_HINT: Final = (
-    "To run a job periodically, use a Schedule, as in "
-    "Runtime(schedules=[Schedule('reports:daily', job=build_report, cron='0 8 * * *')])."
-)
-_RETRY_HINT: Final = "Use either retry=Retry(attempts=4, backoff=Fixed(0.5)), or retries=3 with retry_delay=0.5."
-_OPTION_HINTS: Final = {
-    "attempts": _RETRY_HINT,
-    "backoff": _RETRY_HINT,
-    "concurrency": "Use limits=Concurrency(4) for a job, or Runtime(queues={'default': 4}) for a queue.",
-    "cron": SCHEDULE_HINT,
-    "every": SCHEDULE_HINT,
-    "interval": SCHEDULE_HINT,
-    "schedule": SCHEDULE_HINT,
-}
 
 FailedKey: TypeAlias = Literal["new", "return"]
 """The behavior when an idempotency key belongs to a failed run. See `on_failed_key`."""
@@ -475,8 +461,9 @@ def check_options(
 
 
 def _unknown_option_message(name: str, checks: Checks) -> str:
-    if name in _OPTION_HINTS:
-        return f"Unknown option {name!r}. {_OPTION_HINTS[name]}"
+    advice = FOREIGN_OPTIONS.get(name) or FOREIGN_HOOKS.get(name)
+    if advice is not None:
+        return f"Unknown option {name!r}. {advice}"
     hint = did_you_mean(name, checks) or f" Valid options: {', '.join(sorted(checks))}."
     return f"Unknown option {name[:40]!a}.{hint}"
 

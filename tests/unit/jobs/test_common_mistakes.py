@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from functools import cached_property
+from typing import Any, ClassVar
 
 import pytest
 from pydantic import BaseModel
@@ -10,6 +11,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from starlette.applications import Starlette
 
 import actorjobs as aj
+from actorjobs._jobs.options.foreign import FOREIGN_HOOKS, FOREIGN_OPTIONS
+from actorjobs._jobs.options.spec import DISPATCH_CHECKS, JOB_CHECKS
 from actorjobs.integrations.aiohttp import tenant_middleware
 from actorjobs.integrations.starlette import TenantMiddleware
 
@@ -47,6 +50,8 @@ def takes_context_last(user_id: int, ctx: aj.JobContext) -> None: ...
         (takes_id, {"backoff": 0.5}, r"retry=Retry\(attempts=4, backoff=Fixed\(.*retry_delay=0.5"),
         (takes_id, {"schedule": "@daily"}, r"schedules=\[Schedule\("),
         (takes_id, {"concurrency": 3}, r"limits=Concurrency\("),
+        (takes_id, {"time_limit": 30}, r"timeout=30"),
+        (takes_id, {"on_success": print}, r"observers=\["),
         (takes_untyped_context, {}, r"ctx: JobContext"),
         (takes_user, {}, r"User is not supported.*pass its ID"),
         (takes_users, {}, r"User is not supported.*pass its ID"),
@@ -72,6 +77,74 @@ def test_cron_can_be_a_constructor_argument() -> None:
         cron: str = "0 8 * * *"
 
     assert Preview().cron == "0 8 * * *"
+
+
+def method(self: object, *args: object) -> None: ...
+async def async_method(self: object, *args: object) -> None: ...
+
+
+@pytest.mark.parametrize("place", ["class", "abstract class", "first mixin"])
+@pytest.mark.parametrize(
+    ("name", "value", "expected"),
+    [
+        ("timout", 30, "Did you mean 'timeout'"),
+        ("limit", aj.Concurrency(1), "Did you mean 'limits'"),
+        ("titel", "report", "Did you mean 'title'"),
+        ("back_off", method, "Did you mean 'backoff'"),
+        ("preform", async_method, "Did you mean 'perform'"),
+        ("up_cast", classmethod(method), "Did you mean 'upcast'"),
+        ("max_retries", 0, "retries=3.*rename it to MAX_RETRIES"),
+        ("time_limit", 30, "timeout=30"),
+        ("rate_limit", "10/m", r"limits=Rate\("),
+        ("autoretry_for", (OSError,), r"Retry\(on="),
+        ("schedule", "@daily", r"Schedule\("),
+        ("on_failure", method, r"Unknown hook 'on_failure'.*observers=.*rename it to _on_failure"),
+        ("on_success", "notify", "observers="),
+        ("failed", async_method, "observers="),
+        ("after_return", staticmethod(method), "middleware="),
+        ("backoff", aj.Fixed(1), r"def backoff\(.*retry=Retry\("),
+        ("backoff", [1, 5], r"def backoff\(.*retry=Retry\("),
+        ("backoff", async_method, "Remove `async`"),
+    ],
+)
+def test_class_attribute_without_an_effect(place: str, name: str, value: object, expected: str) -> None:
+    bases, attributes = {
+        "class": ((ReportJob,), {"name": "reports:daily", name: value}),
+        "abstract class": ((ReportJob,), {name: value}),
+        "first mixin": ((type("Mixin", (), {name: value}), ReportJob), {"name": "reports:daily"}),
+    }[place]
+    with pytest.raises(aj.InvalidOption, match=f"Invalid job 'Daily'.*{expected}"):
+        type("Daily", bases, attributes)
+
+
+@pytest.mark.parametrize(("name", "expected"), [("max_retries", "Unknown option"), ("retries", "List Mixin first")])
+def test_option_in_a_mixin_that_follows_the_job_class(name: str, expected: str) -> None:
+    with pytest.raises(aj.InvalidOption, match=expected):
+        type("Daily", (ReportJob, type("Mixin", (), {name: 0})), {"name": "reports:daily"})
+
+
+def test_attributes_of_the_application_are_accepted() -> None:
+    class Client:
+        max_tries = 3
+
+    class Preview(Client, ReportJob):
+        name = "reports:preview"
+        max_retries: int = 0
+        max_tries: ClassVar[int]
+        limit: ClassVar[int] = 100
+        TIME_LIMIT = _timout = 30
+        batch_size = chunk_size = entries = failed = grace = headline = message = queue_url = tracer = 1
+        perform_check = rate_limit = upcase = _on_failure = method
+        attempts = property(method)
+        expires = cached_property(method)
+
+        class Timeout(Exception): ...
+
+    assert Preview(max_retries=2).max_retries == 2
+
+
+def test_foreign_names_are_not_options() -> None:
+    assert not {*FOREIGN_OPTIONS, *FOREIGN_HOOKS} & {*JOB_CHECKS, *DISPATCH_CHECKS}
 
 
 def test_number_as_backoff() -> None:
