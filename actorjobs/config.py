@@ -92,7 +92,11 @@ class Settings(BaseSettings):
     app: str | None = None
     """The runtime that the CLI loads, as `module:attribute`."""
     store_url: str = Field(default=DEFAULT_STORE, min_length=1)
-    """The URL of the SQLite, PostgreSQL, or MySQL database that stores the runs."""
+    """The URL of the SQLite, PostgreSQL, or MySQL database that stores the runs.
+
+    The default applies only without a broker. With RabbitMQ, a runtime raises
+    `InvalidOption` when it opens unless the store is set, even if it is SQLite.
+    """
     broker_url: str = Field(default=EMBEDDED, min_length=1)
     """The RabbitMQ URL, or `embedded` to run without a broker."""
     broker_declare: bool = True
@@ -172,6 +176,19 @@ class Settings(BaseSettings):
     ) -> tuple[PydanticBaseSettingsSource, ...]:
         """Return the sources by priority: arguments, environment, `pyproject.toml`."""
         return (init_settings, env_settings, _PyprojectSource(settings_cls))
+
+
+def check_store_is_explicit(settings: Settings) -> None:
+    """Raise `InvalidOption` if a broker is configured, but the store is left at its default.
+
+    A worker that lacks the store URL would move published jobs into a private SQLite file.
+    """
+    if settings.broker_url != EMBEDDED and "store_url" not in settings.model_fields_set:
+        raise InvalidOption(
+            "Expected a store URL, because runs are recorded in a database even with a broker, got only a broker URL. "
+            "Set ACTORJOBS_STORE_URL or Runtime(store=...) to the database that all your processes share. "
+            f"Use {DEFAULT_STORE} if they run on a single machine."
+        )
 
 
 @lru_cache

@@ -1,7 +1,7 @@
 """Dispatch a typed job through RabbitMQ, without database credentials.
 
 Set ACTORJOBS_BROKER_URL, and start a worker in this directory. Only the worker needs a database:
-    actorjobs worker producer:runtime
+    actorjobs worker producer:runtime --store sqlite:///actorjobs.db
 Then run:
     python producer.py ada@example.org
 """

@@ -19,7 +19,7 @@ from actorjobs._store.backends.registry import database_path, parse_url, redact_
 from actorjobs._store.store import Store, open_store
 from actorjobs._support import platform
 from actorjobs._support.clock import SystemClock
-from actorjobs.config import Settings
+from actorjobs.config import Settings, check_store_is_explicit
 from actorjobs.errors import StoreUnavailable
 
 AppArgument = Annotated[
@@ -39,7 +39,13 @@ def is_missing_file(settings: Settings) -> bool:
 
 
 def require_store(settings: Settings) -> None:
-    """Raise `StoreUnavailable` if opening the store would create a SQLite file."""
+    """Check that the store exists, as far as that is possible without connecting.
+
+    Raises:
+        InvalidOption: A broker is configured without a store.
+        StoreUnavailable: Opening the store would create a SQLite file.
+    """
+    check_store_is_explicit(settings)
     if is_missing_file(settings):
         raise StoreUnavailable(
             f"There is no store at {redact_store_url(settings.store_url)}. Run `actorjobs db upgrade` to create it, "

@@ -9,7 +9,7 @@ from actorjobs._cli.connection import connected_store
 from actorjobs._store.backends.registry import database_path, parse_url, redact_store_url
 from actorjobs._store.schema.tables import HEAD
 from actorjobs._store.sql.migrate import REVISIONS
-from actorjobs.config import Settings
+from actorjobs.config import Settings, check_store_is_explicit
 
 ADVICE = "Run `actorjobs db upgrade`, or start a worker, which upgrades a SQLite file automatically."
 
@@ -30,7 +30,11 @@ async def find_outdated(settings: Settings) -> Outdated | None:
     """Return the SQLite file if opening a runtime would upgrade it, otherwise `None`.
 
     Other databases are never upgraded automatically.
+
+    Raises:
+        InvalidOption: A broker is configured without a store.
     """
+    check_store_is_explicit(settings)
     url = parse_url(settings.store_url)
     path = database_path(url)
     if path is None:

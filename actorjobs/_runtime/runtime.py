@@ -157,7 +157,7 @@ class Runtime(DispatchMixin, Dispatcher):
 
         Args:
             broker: The RabbitMQ URL, or `"embedded"` to run without a broker. Like
-                `store`, it can be a function.
+                `store`, it can be a function. RabbitMQ requires an explicit store.
             store: The URL of a SQLite, PostgreSQL, or MySQL database, or a function
                 that returns the URL with the current credentials. The function is
                 called in a separate thread, when the runtime opens and for each new

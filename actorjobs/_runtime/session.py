@@ -51,7 +51,7 @@ from actorjobs._support.framework_hooks import find_test_thread, thread_bridges
 from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.maintenance.statistics import AttemptCounts
-from actorjobs.config import EMBEDDED, Settings
+from actorjobs.config import EMBEDDED, Settings, check_store_is_explicit
 from actorjobs.errors import ActorJobsError, InvalidOption
 from actorjobs.telemetry._metrics.baseline import export_baseline
 from actorjobs.telemetry._metrics.instruments import MeterProvider, get_meters
@@ -208,6 +208,7 @@ class RuntimeSession(Client):
 
     def __init__(self, *, settings: Settings, options: SessionOptions, dispatcher: BatchDispatcher) -> None:
         _check_clock(settings, options.clock)
+        check_store_is_explicit(settings)
         self.settings = settings
         self.loop = portal_loop()
         self._options = options

@@ -269,6 +269,7 @@ def test_invalid_input_is_reported_without_a_traceback(
 def test_invalid_environment_variables_are_reported(
     cli: Cli, monkeypatch: pytest.MonkeyPatch, variable: str, value: str, expected: str
 ) -> None:
+    monkeypatch.setenv("ACTORJOBS_STORE_URL", "sqlite:///actorjobs.db")
     monkeypatch.setenv(variable, value)
     exit_status, _, errors = cli("runs", "list")
     assert exit_status == 2, errors

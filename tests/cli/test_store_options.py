@@ -102,3 +102,32 @@ def test_read_only_commands_leave_no_side_files(cli: Cli, shell: Shell, runs_url
         if command not in ("runs tail", "tenants export acme"):  # One never ends, and one writes an audit entry.
             cli(*command.split(), "--store", runs_url)
             assert database_files(shell) == ["runs.db"], command
+
+
+BROKER = "amqp://ann:secret-canary@127.0.0.1:1/"
+
+
+@pytest.mark.parametrize("command", ["check", "doctor", "db upgrade", "runs list", "queues pause emails"])
+def test_broker_without_a_store_is_refused(
+    cli: Cli, shell: Shell, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    monkeypatch.setenv("ACTORJOBS_BROKER_URL", BROKER)
+    status, output, errors = cli(*command.split())
+    assert status == (1 if command == "doctor" else 2)
+    assert "Use sqlite:///actorjobs.db if" in output + errors
+    assert "secret-canary" not in output + errors
+    assert database_files(shell) == []
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("processes", [1, 2])
+def test_worker_with_a_broker_and_no_store_exits(shell: Shell, processes: int) -> None:
+    result = shell("worker", f"--processes={processes}", ACTORJOBS_BROKER_URL=BROKER)
+    assert (result.returncode, "Expected a store URL" in result.stderr) == (2, True)
+    assert database_files(shell) == []
+
+
+@pytest.mark.parametrize("command", ["topology show", "db upgrade --store sqlite:///actorjobs.db"])
+def test_broker_without_a_store_variable_is_accepted(cli: Cli, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+    monkeypatch.setenv("ACTORJOBS_BROKER_URL", BROKER)
+    assert cli(*command.split())[0] == 0
