@@ -179,10 +179,8 @@ class Settings(BaseSettings):
 
 
 def check_store_is_explicit(settings: Settings) -> None:
-    """Raise `InvalidOption` if a broker is configured, but the store is left at its default.
-
-    A worker that lacks the store URL would move published jobs into a private SQLite file.
-    """
+    """Raise `InvalidOption` if a broker is configured, but the store is left at its default."""
+    # A worker that lacks the store URL would move published jobs into a private SQLite file.
     if settings.broker_url != EMBEDDED and "store_url" not in settings.model_fields_set:
         raise InvalidOption(
             "Expected a store URL, because runs are recorded in a database even with a broker, got only a broker URL. "

@@ -1,4 +1,4 @@
-"""Tests for reading secret settings from files."""
+"""Tests for the sources of settings."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from actorjobs.config import load_settings
+import actorjobs as aj
+from actorjobs.config import DEFAULT_STORE, check_store_is_explicit, load_settings
 from actorjobs.errors import InvalidOption
 
 URL = "postgresql://shop:only-in-the-file@db/shop"
@@ -46,3 +47,27 @@ def test_invalid_file_error_hides_path_and_content(
     with pytest.raises(InvalidOption, match=expected) as raised:
         load_settings()
     assert "only-in-the-file" not in str(raised.value)
+
+
+@pytest.mark.parametrize("source", ["argument", "function", "variable", "file", "pyproject"])
+async def test_broker_needs_a_store_from_any_source(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("ACTORJOBS_BROKER_URL", "amqp://127.0.0.1:1/")
+    monkeypatch.delenv("ACTORJOBS_STORE_URL", raising=False)
+    for opening in (aj.Runtime(), aj.Runtime().client(), aj.Runtime().when_reachable()):
+        with pytest.raises(InvalidOption, match="Expected a store URL"):
+            async with opening:
+                pass
+    assert not (tmp_path / "actorjobs.db").exists()
+
+    if source == "variable":
+        monkeypatch.setenv("ACTORJOBS_STORE_URL", DEFAULT_STORE)
+    elif source == "file":
+        (tmp_path / "url").write_text(DEFAULT_STORE)
+        monkeypatch.setenv("ACTORJOBS_STORE_URL_FILE", "url")
+    elif source == "pyproject":
+        (tmp_path / "pyproject.toml").write_text(f"[tool.actorjobs]\nstore_url = '{DEFAULT_STORE}'")
+    arguments = {"argument": DEFAULT_STORE, "function": lambda: DEFAULT_STORE}
+    check_store_is_explicit(aj.Runtime(store=arguments.get(source)).settings)
