@@ -19,6 +19,7 @@ from actorjobs._jobs.options.isolation import Process
 from actorjobs._jobs.options.limits import Limit, Ordered, field_names
 from actorjobs._jobs.options.spec import (
     JOB_CHECKS,
+    TIME_LIMITS,
     EnvelopeOptions,
     OnLeaseLoss,
     Upcast,
@@ -289,6 +290,7 @@ def define(
     checked = check_options({**options, "tags": options.get("tags") or None}, checks=JOB_CHECKS)
     _replace_retries(checked)
     declared = {option: checked.pop(option) for option in EnvelopeOptions.__annotations__ if option in checked}
+    declared |= {option: None for option in TIME_LIMITS if option in options and options[option] is None}
     if declared.get("unique") is not None and payload.fields is not None:
         check_fields(
             "unique", declared["unique"].by or (), [*payload.fields, *(constructor.fields if constructor else ())]

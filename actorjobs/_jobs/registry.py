@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from importlib import import_module
 from types import ModuleType
-from typing import Any
+from typing import Any, Final
 
 from actorjobs._jobs.declare.discovery import find_definitions, get_definition
+from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.defaults import JobDefaults, apply_defaults
 from actorjobs._jobs.options.isolation import Process
@@ -18,9 +19,12 @@ from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.spec import check_queue_name
 from actorjobs._jobs.partitions import Partitions
 from actorjobs._model.run import Envelope
-from actorjobs._support.text import did_you_mean
+from actorjobs._support.text import closest_match, did_you_mean
 from actorjobs._support.validation import normalize_name
 from actorjobs.errors import DuplicateJob, InvalidOption, RegistrationClosed, UnknownJob, UnknownQueue
+
+_MIN_QUEUE_SIMILARITY: Final = 0.75
+"""The `difflib` similarity at which a queue counts as misspelled, as with "mial" and "mail"."""
 
 
 class _Jobs(dict[str, Definition]):
@@ -90,10 +94,21 @@ class Registry:
             return subscribers[queue]
         return key if key in self.jobs else None
 
+    def with_defaults(self, envelope: Envelope) -> Envelope:
+        """Apply the runtime's defaults to an envelope."""
+        if self.defaults is None:
+            return envelope
+        definition = self.jobs.get(envelope.job)
+        # The envelope of a `JobRef` does not have the options of the job.
+        if definition is not None and "expires_in" not in envelope.model_fields_set:
+            is_turned_off = "expires_in" in definition.declared and definition.declared["expires_in"] is None
+            if is_turned_off:
+                envelope = envelope.model_copy(update={"expires_in": None})
+        return apply_defaults(self.defaults, envelope)
+
     def complete(self, envelope: Envelope) -> Envelope:
         """Apply the runtime's defaults to an envelope and assign its partition."""
-        if self.defaults is not None:
-            envelope = apply_defaults(self.defaults, envelope)
+        envelope = self.with_defaults(envelope)
         return self.partitions.assign(envelope) if self.partitions.has_any or envelope.partition_key else envelope
 
     def check_plaintext_fields(self) -> None:
@@ -172,6 +187,21 @@ class Registry:
             name: queues[name] if concurrency is None else replace(queues[name], concurrency=concurrency)
             for name, concurrency in only.items()
         }
+
+    def describe_misspelled_queues(self, schedules: Iterable[Schedule]) -> list[str]:
+        """Return a warning for each unused declared queue that resembles a job's undeclared queue."""
+        job_queues = {job.queue for job in self.jobs.values()}
+        unused = self._declared.keys() - job_queues - {schedule.envelope.queue for schedule in schedules}
+        undeclared = job_queues - self._declared.keys()
+        warnings: list[str] = []
+        for name in sorted(unused):
+            similar = closest_match(name, undeclared, _MIN_QUEUE_SIMILARITY)
+            if similar is not None:
+                warnings.append(
+                    f"Queue {name!r} is declared, but no job uses it. Jobs use {similar!r}, which is not declared "
+                    "and has the default settings. Correct the name, or declare both in Runtime(queues={...})."
+                )
+        return warnings
 
     def check_queue(self, queue: str) -> None:
         """Raise `UnknownQueue` unless the queue is declared or used by a job."""

@@ -976,6 +976,12 @@ def get_definitions(runtime: Runtime) -> Mapping[str, Definition]:
     return runtime._registry.jobs  # pyright: ignore[reportPrivateUsage]
 
 
+def describe_misspelled_queues(runtime: Runtime) -> list[str]:
+    """Return the warnings about queue names that a worker logs at startup."""
+    options = runtime._options  # pyright: ignore[reportPrivateUsage]
+    return options.registry.describe_misspelled_queues(options.schedules)
+
+
 @asynccontextmanager
 async def open_undeployed(runtime: Runtime) -> AsyncGenerator[Runtime]:
     """Open a client for a release that may never be deployed, so the store must not record it."""

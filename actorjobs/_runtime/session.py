@@ -358,6 +358,8 @@ class RuntimeSession(Client):
         isolated_runner = self._new_isolated_runner(queues)
         for name, reason in startup_errors.items():  # A fatal error has been raised by now.
             logger.error("Skipping %s: %s", name, reason)
+        for warning in self._registry.describe_misspelled_queues(self._options.schedules):
+            logger.warning("%s", warning)
         actors: dict[str, Callable[[], Actor]] = {name: queue.actor for name, queue in queues.items() if queue.actor}
         for name, queue in queues.items():
             if isolated_runner is not None and queue.process is not None:

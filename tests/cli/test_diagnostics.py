@@ -150,6 +150,14 @@ def test_check_warns_about_possible_undeclared_compensations(shell: Shell, cli: 
         assert (f"refunding.py:{number}: A plain step" in errors) == line.endswith("# Reported")
 
 
+def test_check_warns_about_a_misspelled_queue(shell: Shell, cli: Cli) -> None:
+    source = "from shop import aj, welcome\nruntime = aj.Runtime(jobs=[welcome], queues={'email': 1})\n"
+    (shell.directory / "other.py").write_text(source, encoding="utf-8")
+    status, _, errors = cli("check", "other:runtime")
+    assert status == 0
+    assert "Warning: Queue 'email' is declared, but no job uses it. Jobs use 'emails'" in errors
+
+
 def test_check_reports_invalid_app_and_store(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     assert cli("check", "nomodule:app")[0] == 2
     monkeypatch.setenv("ACTORJOBS_STORE_URL", "sqlite:////no/such/folder/x.db")

@@ -207,3 +207,43 @@ async def test_run_is_retained_until_its_key_expires(deploy: Deploy, clock: aj.V
     async with runtime:
         await clock.advance(days=2)
         assert await summarize(runtime) == []
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("sender", SENDERS)
+async def test_job_turns_off_the_default_time_limits(deploy: Deploy, clock: aj.VirtualClock, sender: str) -> None:
+    async with deploy(aj.JobDefaults(timeout=5, expires_in=60), timeout=None, expires_in=None) as runtime:
+        await SENDERS[sender](runtime)
+        await clock.advance(HOUR + 60)
+        [run] = await runtime.runs.list()
+    assert (run.state, run.timeout, run.expires_at) == ("succeeded", None, None)
+
+
+async def test_none_in_a_dispatch_keeps_the_default_time_limits(deploy: Deploy, clock: aj.VirtualClock) -> None:
+    async with deploy(aj.JobDefaults(timeout=5, expires_in=60)) as runtime:
+        handle = await dispatch(runtime, timeout=None, expires_in=None)
+        await clock.advance(1)
+        run = await handle.run()
+    assert (run.timeout, run.expires_at) == (5, run.inserted_at + timedelta(seconds=60))
+
+
+async def test_job_class_turns_off_the_default_time_limits(sqlite_url: str, clock: aj.VirtualClock) -> None:
+    class Limited(aj.Job[Report, None]):
+        name = "limited"
+
+        async def perform(self, payload: Report, ctx: aj.JobContext) -> None: ...
+
+    class Unlimited(Limited):
+        timeout = None
+        expires_in = None
+
+    class Export(Unlimited):
+        name = "export"
+
+    defaults = aj.JobDefaults(timeout=5, expires_in=60)
+    async with aj.Runtime(store=sqlite_url, defaults=defaults, clock=clock).client():  # It has no jobs.
+        await aj.chain(Limited.step(Report()), Export.step(Report())).dispatch()
+    async with aj.Runtime(store=sqlite_url, jobs=[Limited, Export], defaults=defaults, clock=clock) as worker:
+        await clock.advance(1)
+        limits = {run.job: (run.timeout, run.expires_at is not None) for run in await worker.runs.list()}
+    assert limits == {"limited": (5, True), "export": (None, False)}

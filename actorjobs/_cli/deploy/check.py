@@ -13,7 +13,7 @@ from actorjobs._cli.connection import AppArgument, JsonOption
 from actorjobs._cli.output import print_error, print_json, print_line, print_table
 from actorjobs._cli.schema_check import ADVICE, Outdated, find_outdated
 from actorjobs._jobs.durable.analysis.lint import IGNORE_COMMENT, lint
-from actorjobs._runtime.runtime import Runtime, get_definitions, open_undeployed
+from actorjobs._runtime.runtime import Runtime, describe_misspelled_queues, get_definitions, open_undeployed
 from actorjobs._support.text import plural
 from actorjobs.errors import SchemaOutdated
 
@@ -39,6 +39,8 @@ def check(
     violations, warnings = lint(set(get_definitions(runtime).values()))
     for warning in warnings:
         print_error(f"Warning: {warning.path}:{warning.line}: {warning.message}")
+    for message in describe_misspelled_queues(runtime):
+        print_error(f"Warning: {message}")
     if outdated is not None:
         print_error(f"Warning: {outdated}. {ADVICE}")
     for job, names in report.unchecked.items():

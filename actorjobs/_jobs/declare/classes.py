@@ -45,6 +45,7 @@ from actorjobs._jobs.options.limits import Limit
 from actorjobs._jobs.options.spec import (
     DEFAULT_QUEUE,
     JOB_CHECKS,
+    TIME_LIMITS,
     EnvelopeOptions,
     OnLeaseLoss,
     Options,
@@ -397,7 +398,8 @@ class Job(Generic[P, R, C]):
 
         Args:
             **options: Any of the `Options`. They override the job's options and earlier
-                presets, and can be overridden by a later call.
+                presets, and can be overridden by a later call. `None` means "not given",
+                so `timeout=None` does not remove a timeout.
 
         Returns:
             A job that applies these options to every dispatch.
@@ -574,10 +576,13 @@ def _define_class(cls: type[Job[Any, Any, Any]], local_names: Mapping[str, Any])
 
 def _collect_options(cls: type[Job[Any, Any, Any]]) -> dict[str, Any]:
     """Collect the options of a class and its bases."""
-    # `retries` and `retry_delay` replace an inherited `retry`, and `retry` replaces both if they are inherited.
     options = {name: getattr(cls, name) for name in JOB_CHECKS if hasattr(cls, name)}
+    for name in TIME_LIMITS:
+        if not any(name in vars(owner) for owner in cls.__mro__ if owner is not Job):
+            del options[name]  # Only an explicit `None` turns off the runtime's default.
     # Routing keys and the title identify a single job, so subclasses do not inherit them.
     options |= {"routing_keys": cls.__dict__.get("routing_keys", ()), "title": cls.__dict__.get("title")}
+    # `retries` and `retry_delay` replace an inherited `retry`, and `retry` replaces both if they are inherited.
     for owner in cls.__mro__[: cls.__mro__.index(Job)]:
         retry_options = {name for name in ("retry", "retries", "retry_delay") if owner.__dict__.get(name) is not None}
         if retry_options == {"retry"}:

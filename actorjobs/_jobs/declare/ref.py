@@ -31,6 +31,8 @@ class JobRef(Dispatchable[P, R], Generic[P, R]):
 
     Only a sender can apply `queue`, `priority`, `unique`, `expires_in`, `retention`,
     `tags`, and `trace`. If the job declares any of them, repeat them in `options()`.
+    A job's `expires_in=None` turns off the sender's `JobDefaults` only if the sender's
+    runtime has registered the job.
 
     Example:
         ```python

@@ -661,7 +661,8 @@ class Dispatchable(BaseDispatchable[R], Generic[P, R]):
 
         Args:
             **options: Any of the `Options`. They override the job's options and earlier
-                presets, and can be overridden by a later call.
+                presets, and can be overridden by a later call. `None` means "not given",
+                so `timeout=None` does not remove a timeout.
 
         Returns:
             A job that applies these options to every dispatch.
@@ -819,7 +820,8 @@ class ArgsDispatchable(BaseDispatchable[R], Generic[A, R]):
 
         Args:
             **options: Any of the `Options`. They override the job's options and earlier
-                presets, and can be overridden by a later call.
+                presets, and can be overridden by a later call. `None` means "not given",
+                so `timeout=None` does not remove a timeout.
 
         Returns:
             A job that applies these options to every dispatch.

@@ -61,7 +61,8 @@ class JobSignature:
         name: The job name.
         payload: The payload schema.
         result: The codec for the result type.
-        declared: The validated run options that the job itself sets.
+        declared: The validated run options that the job itself sets. A time limit is
+            `None` if the job turns off the runtime's default.
         script: The handler's import path, or `None` for a `JobRef`.
         version: The current version of the payload format.
         max_size: The size limit for the payload and the result, in bytes of JSON.

@@ -19,7 +19,8 @@ from actorjobs._support.validation import set_fields
 class JobDefaults:
     """Default options for the jobs of a runtime.
 
-    A default applies only if neither the job nor the dispatch sets that option.
+    A default applies only if neither the job nor the dispatch sets that option. A job
+    turns off a default with `timeout=None` or `expires_in=None`, but a dispatch cannot.
     `retry` and `timeout` come from the worker's runtime, and the others from the sender's.
     Durations are seconds or a `timedelta`. An invalid value raises `InvalidOption`. See
     `JobOptions` for the ranges.

@@ -2,7 +2,8 @@
 
 Each option is a `TypedDict` key, annotated with its type and its validator. A validator
 returns the normalized value or raises `InvalidOption`. An option set to `None` is
-treated as omitted, so the value from the job or from `JobDefaults` applies.
+treated as omitted, so the value from the job or from `JobDefaults` applies. The only
+exceptions are a job's own `TIME_LIMITS`.
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ from actorjobs.errors import InvalidOption, describe
 
 DEFAULT_QUEUE: Final = "default"
 DEFAULT_PRIORITY: Final = 4
+TIME_LIMITS: Final = ("timeout", "expires_in")
+"""The options that a job can set to `None` to turn off the value from `JobDefaults`."""
 
 _JOB_NAME = re.compile(r"[a-z0-9][a-z0-9._:-]{0,127}")
 _QUEUE_NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,99}")
@@ -286,6 +289,9 @@ class JobOptions(_SharedOptions, total=False):
 
     A `Job` subclass sets the same options as class attributes. Durations are seconds or
     a `timedelta`. An unknown option or an invalid value raises `InvalidOption`.
+
+    `timeout=None` and `expires_in=None` turn off the value from `JobDefaults`. Any other
+    option that is `None` is treated as omitted.
     """
 
     retries: Annotated[int | None, partial(check_integer, low=0, high=MAX_ATTEMPTS - 1)]

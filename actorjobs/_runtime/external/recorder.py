@@ -25,7 +25,6 @@ from actorjobs._jobs.dispatch.routing import (
 )
 from actorjobs._jobs.envelope_validation import validate_envelope
 from actorjobs._jobs.middleware import DispatchNext
-from actorjobs._jobs.options.defaults import apply_defaults
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.spec import check_job_name, check_options, check_version
 from actorjobs._jobs.options.unique import check_publishable
@@ -187,8 +186,7 @@ class JobRecorder:
         published_at = message.read_time("actorjobs-published-at")
         if published_at is None or envelope.run_at is not None:
             return envelope
-        if self._registry.defaults is not None:
-            envelope = apply_defaults(self._registry.defaults, envelope)
+        envelope = self._registry.with_defaults(envelope)
         age = max((self._clock.now() - published_at).total_seconds(), 0.0)
         remaining: dict[str, float] = {}
         if envelope.delay is not None:

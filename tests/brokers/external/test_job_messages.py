@@ -153,6 +153,17 @@ async def test_delay_and_expiry_count_from_the_time_of_publication(broker: Broke
     assert states == {"actorjobs-delay": aj.RunState.SUCCEEDED, "actorjobs-expires-in": aj.RunState.EXPIRED}
 
 
+async def test_job_turns_off_the_default_expiry(broker: Broker) -> None:
+    @aj.job("test:patient", queue="work", expires_in=None)
+    async def patient() -> None: ...
+
+    headers = {"actorjobs-published-at": (datetime.now(UTC) - timedelta(hours=2)).isoformat()}
+    async with broker.runtime(patient, defaults=aj.JobDefaults(expires_in=60)) as worker:
+        await broker.publish(patient.name, {}, headers=headers)
+        [run] = await wait_until_finished(worker, 1)
+    assert (run.state, run.expires_at) == (aj.RunState.SUCCEEDED, None)
+
+
 async def test_time_in_rabbitmq_counts_once(broker: Broker) -> None:
     published_at = datetime.now(UTC) - timedelta(hours=2)
     due = published_at + timedelta(hours=1)

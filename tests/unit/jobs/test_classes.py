@@ -134,7 +134,7 @@ def test_defaults_of_an_abstract_base_are_shared() -> None:
 def test_subclass_attributes_override_the_base() -> None:
     definition = Overriding._definition
     assert (definition.queue, definition.retry) == ("own", Retry(1))
-    assert "expires_in" not in definition.declared
+    assert definition.declared["expires_in"] is None
 
 
 def test_retries_and_retry_delay_combine_across_base_classes() -> None:

@@ -177,3 +177,27 @@ def test_get_run_points_to_runs_get() -> None:
     with pytest.raises(AttributeError, match=r"runtime\.runs\.get\(run_id\)"):
         runtime.get_run("id")
     assert not hasattr(runtime, "unknown")
+
+
+@pytest.mark.parametrize(
+    ("declared", "other_user", "warnings"),
+    [
+        (["mial"], None, 1),
+        (["mial", "mail"], None, 0),
+        (["mail-bulk"], None, 0),
+        (["mial"], "job", 0),
+        (["mial"], "schedule", 0),
+    ],
+)
+async def test_misspelled_queue_is_reported_at_startup(
+    sqlite_url: str, caplog: pytest.LogCaptureFixture, declared: list[str], other_user: str | None, warnings: int
+) -> None:
+    send = job("mail:send", queue="mail")(takes_id)
+    schedule = aj.Schedule("digest", job=send.options(queue="mial"), payload={"user_id": 1}, cron="@yearly")
+    schedules = [schedule] if other_user == "schedule" else []
+    runtime = aj.Runtime(store=sqlite_url, queues=dict.fromkeys(declared, 1), schedules=schedules)
+    runtime.register(send)
+    if other_user == "job":
+        runtime.register(job("mail:other", queue="mial")(takes_id))
+    async with runtime:
+        assert caplog.text.count("no job uses it") == warnings
