@@ -22,8 +22,11 @@ __all__ = ["AttemptFilter", "JsonFormatter", "TextFormatter"]
 _UNCONFIGURED = logging.WARNING - 1
 """A level that acts like WARNING, but shows that the application has not chosen one."""
 _HANDLER_NAME = "actorjobs.command"
-_URL_LOGGERS = ("httpx", "httpx2")
-"""The loggers whose INFO records contain full URLs, including any tokens."""
+_QUIET_LOGGERS = ("httpx", "httpx2", "alembic")
+"""The loggers whose INFO records are hidden by default.
+
+HTTPX logs full URLs, including any tokens. Alembic logs every migration of a new SQLite file.
+"""
 FORMATS: Final = ("text", "json")
 
 
@@ -170,7 +173,7 @@ def default_root_level(level: int) -> Generator[None]:
         logging.basicConfig = basic_config
         if root.level == _UNCONFIGURED:
             root.setLevel(max(level, logging.INFO) if root.handlers == handlers else logging.WARNING)
-    for logger in map(logging.getLogger, _URL_LOGGERS):
+    for logger in map(logging.getLogger, _QUIET_LOGGERS):
         if logger.level == logging.NOTSET:
             logger.setLevel(max(root.level, logging.WARNING))
 

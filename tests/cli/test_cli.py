@@ -107,6 +107,29 @@ def test_dispatch_from_file_reports_the_runs_before_an_error(
     assert cli.json("dispatch", "mail:welcome", "--file", "emails.jsonl", status=1) == {"accepted": 1, "rejected": []}
 
 
+def test_queues_list_shows_the_effective_concurrency(shell: Shell, cli: Cli) -> None:
+    def concurrency() -> list[str]:
+        [row] = [line for line in cli("queues", "list")[1].splitlines() if "emails" in line]
+        return row.split()[4:]
+
+    cli("dispatch", "mail:welcome", '{"email": "ada"}')
+    assert concurrency() == ["10"]
+    worker = shell.start("worker", "-Q", "emails:2")
+    assert worker.stdout is not None
+    assert any("Worker started" in line for line in worker.stdout)
+    assert concurrency() == ["2"]
+    cli("queues", "scale", "emails", "3")
+    assert concurrency() == ["3", "(overridden)"]
+
+
+def test_runs_list_shows_tenants(cli: Cli) -> None:
+    cli("dispatch", "mail:welcome", '{"email": "ada"}')
+    assert "tenant" not in cli("runs", "list")[1]
+    cli("dispatch", "mail:welcome", '{"email": "ada"}', "--tenant", "acme")
+    output = cli("runs", "list")[1]
+    assert ("tenant" in output, "acme" in output) == (True, True)
+
+
 @pytest.mark.long
 def test_queues_can_be_paused_scaled_and_purged(shell: Shell, cli: Cli) -> None:
     assert cli.json("queues", "pause", "emails", "--reason", "down")[0]["is_paused"] is True

@@ -12,8 +12,9 @@ from actorjobs._cli.connection import JsonOption, Yes, with_client, with_creatin
 from actorjobs._cli.output import print_error, print_list
 from actorjobs._cli.selection import Selection
 from actorjobs._model.lifecycle import WAITING
-from actorjobs._runtime.runtime import Runtime
+from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.records import QueueInfo
+from actorjobs._store.reports import WorkerInfo
 from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption
 
@@ -25,8 +26,13 @@ Name = Annotated[str, typer.Argument(metavar="QUEUE", help="The name of the queu
 @app.command("list")
 @with_client
 async def list_queues(runtime: Runtime, as_json: JsonOption = False) -> None:
-    """List all queues with their waiting and running runs."""
-    _print_queues(await runtime.queues.list(), as_json)
+    """List all queues with their waiting and running runs.
+
+    The "concurrency" column is per worker process. It shows the value from `queues scale`,
+    or else the values that the workers use, or else the value that the application declares.
+    """
+    queues = await runtime.queues.list()
+    _print_queues(runtime, queues, as_json, await get_admin(runtime).reports.workers())
 
 
 @app.command()
@@ -38,14 +44,14 @@ async def pause(
     as_json: JsonOption = False,
 ) -> None:
     """Pause a queue. Running runs continue, but no new runs start."""
-    _print_queues([await runtime.queues.pause(name, reason=reason)], as_json)
+    _print_queues(runtime, [await runtime.queues.pause(name, reason=reason)], as_json)
 
 
 @app.command()
 @with_client
 async def resume(runtime: Runtime, name: Name, as_json: JsonOption = False) -> None:
     """Resume a paused queue."""
-    _print_queues([await runtime.queues.resume(name)], as_json)
+    _print_queues(runtime, [await runtime.queues.resume(name)], as_json)
 
 
 @app.command()
@@ -62,7 +68,7 @@ async def scale(
     """Override a queue's concurrency in every worker process until it is reset."""
     if (concurrency is None) is not reset:
         raise InvalidOption("Specify either a new concurrency or --reset.")
-    _print_queues([await runtime.queues.scale(name, concurrency)], as_json)
+    _print_queues(runtime, [await runtime.queues.scale(name, concurrency)], as_json)
 
 
 @app.command()
@@ -101,11 +107,25 @@ async def _confirm_half_finished(runtime: Runtime, waiting: Selection) -> bool:
     return confirm(f"Include the {runs}?")
 
 
-def _print_queues(queues: Sequence[QueueInfo], as_json: bool) -> None:
-    print_list(queues, ("queue", "waiting", "running", "paused", "concurrency", "reason"), _format_row, as_json)
+def _print_queues(
+    runtime: Runtime, queues: Sequence[QueueInfo], as_json: bool, workers: Sequence[WorkerInfo] = ()
+) -> None:
+    def format_row(queue: QueueInfo) -> Sequence[object]:
+        is_paused = "yes" if queue.is_paused else "no"
+        waiting = f"{queue.waiting} (+{queue.unrecorded} unrecorded)" if queue.unrecorded else queue.waiting
+        concurrency = _format_concurrency(runtime, queue, workers)
+        return queue.name, waiting, queue.running, is_paused, concurrency, queue.reason
+
+    print_list(queues, ("queue", "waiting", "running", "paused", "concurrency", "reason"), format_row, as_json)
 
 
-def _format_row(queue: QueueInfo) -> Sequence[object]:
-    is_paused = "yes" if queue.is_paused else "no"
-    waiting = f"{queue.waiting} (+{queue.unrecorded} unrecorded)" if queue.unrecorded else queue.waiting
-    return queue.name, waiting, queue.running, is_paused, queue.concurrency or "default", queue.reason
+def _format_concurrency(runtime: Runtime, queue: QueueInfo, workers: Sequence[WorkerInfo]) -> str:
+    """Return the operator's override, or else the values that workers use, or else the declared value."""
+    if queue.concurrency is not None:
+        return f"{queue.concurrency} (overridden)"
+    served = [worker.metadata.queues for worker in workers if worker.metadata is not None and not worker.is_dead]
+    in_use = sorted({queues[queue.name] for queues in served if queue.name in queues})
+    if in_use:
+        return ", ".join(map(str, in_use))
+    declared = runtime.declared_queues.get(queue.name)
+    return "unknown" if declared is None else str(declared.concurrency)

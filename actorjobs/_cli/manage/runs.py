@@ -60,7 +60,8 @@ async def list_runs(
     """List runs, newest first.
 
     The "time" column shows when a run is due, started or finished. The "waiting for"
-    column shows why a run is not running.
+    column shows why a run is not running. The "tenant" column appears if a listed run has
+    a tenant. A terminal narrower than 120 columns omits it, and the last error.
     """
     page = await runtime.runs.list(**where.criteria(), limit=limit, cursor=cursor)
     runs = (await get_admin(runtime).reports.redactors()).redact_runs(page)
@@ -68,10 +69,14 @@ async def list_runs(
     if as_json:
         print_json({"runs": runs, "statuses": statuses, "cursor": page.cursor})
         return
-    columns = ["run", "job", "state", "failures", "time", "waiting for", "last error"]
-    if console().width < WIDE_TERMINAL:
-        columns.pop()
-    print_table("", columns, [_format_row(run, statuses[run.id])[: len(columns)] for run in runs])
+    columns = ["run", "job", "tenant", "state", "failures", "time", "waiting for", "last error"]
+    is_narrow = console().width < WIDE_TERMINAL
+    if is_narrow or all(run.tenant is None for run in runs):
+        columns.remove("tenant")
+    if is_narrow:
+        columns.remove("last error")
+    rows = [_format_row(run, statuses[run.id]) for run in runs]
+    print_table("", columns, [[row[column] for column in columns] for row in rows])
     if page.cursor is not None:
         print_line(f"Next page: --cursor {page.cursor}")
 
@@ -85,7 +90,7 @@ def _awaits_event(run: Run, status: str) -> bool:
     )
 
 
-def _format_row(run: Run, status: str) -> Sequence[object]:
+def _format_row(run: Run, status: str) -> dict[str, object]:
     failures = f"{run.failures}/{run.max_attempts}" if run.failures else ""
     is_running = run.state is RunState.RUNNING
     time = run.finished_at or (run.claimed_at if is_running else run.available_at)
@@ -93,7 +98,16 @@ def _format_row(run: Run, status: str) -> Sequence[object]:
         time = None
     waiting_for = "" if status in (run.state, "not due", "queued") else status
     error = _format_error(run.errors[-1]) if run.errors else ""
-    return run.id, run.job, run.state, failures, time, waiting_for, error
+    return {
+        "run": run.id,
+        "job": run.job,
+        "tenant": run.tenant,
+        "state": run.state,
+        "failures": failures,
+        "time": time,
+        "waiting for": waiting_for,
+        "last error": error,
+    }
 
 
 @app.command()

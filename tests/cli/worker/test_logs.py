@@ -71,6 +71,12 @@ def test_attempts_are_logged_on_a_terminal(shell: Shell, cli: Cli, option: str, 
     assert (run["id"].encode() in output) is is_logged
 
 
+def test_first_start_does_not_log_migrations(shell: Shell) -> None:
+    output = shell("worker", "--burst").stderr
+    assert "Worker started" in output
+    assert "alembic" not in output
+
+
 LOGGING_APP = """
 import logging, logging.config
 import actorjobs as aj
