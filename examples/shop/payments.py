@@ -28,6 +28,7 @@ async def charge(ctx: aj.JobContext[Sessions], order_id: int) -> Paid:
         order = await session.get_one(Order, order_id)
         paid = Paid(number=order.id, email=order.email, item=order.item, cents=order.cents)
 
+    ctx.log.info("Charging %d cents for %s", paid.cents, aj.current_tenant())
     async with httpx.AsyncClient(base_url=BANK) as bank:
         headers = {"Idempotency-Key": ctx.idempotency_key}
         response = await bank.post("/charges", params={"cents": paid.cents}, headers=headers)
