@@ -76,6 +76,7 @@ nav:
   - Jobs:
       - docs/jobs/define.md
       - docs/jobs/dispatch.md
+      - docs/jobs/status.md
       - docs/jobs/transactions.md
       - docs/jobs/publish.md
       - docs/jobs/consume-events.md

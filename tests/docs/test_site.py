@@ -27,7 +27,7 @@ SEARCHES = {
     "deduplication": "jobs/deduplication",
     "idempotency": "jobs/deduplication",
     "priority": "jobs/dispatch",
-    "job status": "jobs/dispatch",
+    "job status": "jobs/status",
     "cron": "jobs/cron",
     "periodic": "jobs/cron",
     "rate limit": "jobs/limits",

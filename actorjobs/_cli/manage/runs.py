@@ -61,7 +61,7 @@ async def list_runs(
 
     The "time" column shows when a run is due, started or finished. The "waiting for"
     column shows why a run is not running. The "tenant" column appears if a listed run has
-    a tenant. A terminal narrower than 120 columns omits it, and the last error.
+    a tenant. In a narrow terminal, the last error is omitted, and then the tenant.
     """
     page = await runtime.runs.list(**where.criteria(), limit=limit, cursor=cursor)
     runs = (await get_admin(runtime).reports.redactors()).redact_runs(page)
@@ -70,10 +70,11 @@ async def list_runs(
         print_json({"runs": runs, "statuses": statuses, "cursor": page.cursor})
         return
     columns = ["run", "job", "tenant", "state", "failures", "time", "waiting for", "last error"]
-    is_narrow = console().width < WIDE_TERMINAL
-    if is_narrow or all(run.tenant is None for run in runs):
+    width = console().width
+    tenant_width = max((len(run.tenant or "") for run in runs), default=0)
+    if tenant_width == 0 or width < WIDE_TERMINAL:
         columns.remove("tenant")
-    if is_narrow:
+    if width < WIDE_TERMINAL + tenant_width:
         columns.remove("last error")
     rows = [_format_row(run, statuses[run.id]) for run in runs]
     print_table("", columns, [[row[column] for column in columns] for row in rows])
