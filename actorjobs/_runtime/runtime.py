@@ -157,7 +157,7 @@ class Runtime(DispatchMixin, Dispatcher):
 
         Args:
             broker: The RabbitMQ URL, or `"embedded"` to run without a broker. Like
-                `store`, it can be a function.
+                `store`, it can be a function. RabbitMQ requires an explicit store.
             store: The URL of a SQLite, PostgreSQL, or MySQL database, or a function
                 that returns the URL with the current credentials. The function is
                 called in a separate thread, when the runtime opens and for each new
@@ -977,6 +977,12 @@ def get_admin(runtime: Runtime) -> AdminApi:
 def get_definitions(runtime: Runtime) -> Mapping[str, Definition]:
     """Return the definitions by job name. A missing key raises `UnknownJob`."""
     return runtime._registry.jobs  # pyright: ignore[reportPrivateUsage]
+
+
+def describe_misspelled_queues(runtime: Runtime) -> list[str]:
+    """Return the warnings about queue names that a worker logs at startup."""
+    options = runtime._options  # pyright: ignore[reportPrivateUsage]
+    return options.registry.describe_misspelled_queues(options.schedules)
 
 
 @asynccontextmanager

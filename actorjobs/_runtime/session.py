@@ -51,7 +51,7 @@ from actorjobs._support.framework_hooks import find_test_thread, thread_bridges
 from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.maintenance.statistics import AttemptCounts
-from actorjobs.config import EMBEDDED, Settings
+from actorjobs.config import EMBEDDED, Settings, check_store_is_explicit
 from actorjobs.errors import ActorJobsError, InvalidOption
 from actorjobs.telemetry._metrics.baseline import export_baseline
 from actorjobs.telemetry._metrics.instruments import MeterProvider, get_meters
@@ -208,6 +208,7 @@ class RuntimeSession(Client):
 
     def __init__(self, *, settings: Settings, options: SessionOptions, dispatcher: BatchDispatcher) -> None:
         _check_clock(settings, options.clock)
+        check_store_is_explicit(settings)
         self.settings = settings
         self.loop = portal_loop()
         self._options = options
@@ -357,6 +358,8 @@ class RuntimeSession(Client):
         isolated_runner = self._new_isolated_runner(queues)
         for name, reason in startup_errors.items():  # A fatal error has been raised by now.
             logger.error("Skipping %s: %s", name, reason)
+        for warning in self._registry.describe_misspelled_queues(self._options.schedules):
+            logger.warning("%s", warning)
         actors: dict[str, Callable[[], Actor]] = {name: queue.actor for name, queue in queues.items() if queue.actor}
         for name, queue in queues.items():
             if isolated_runner is not None and queue.process is not None:
