@@ -28,7 +28,7 @@ from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._jobs.dispatch.routing import require_step
 from actorjobs._jobs.dispatch.signature import check_start
 from actorjobs._jobs.policy import Action
-from actorjobs._model.journal import MessageRecord, RunKey, StepRecord
+from actorjobs._model.journal import MessageRecord, RunKey, StepRecord, check_run_id
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, UNFINISHED, WAITING
 from actorjobs._model.logs import LogLine
 from actorjobs._model.principal import principal_name
@@ -132,7 +132,7 @@ class Runs:
             RunNotFound: The run does not exist.
             PolicyDenied: The policy does not allow reading the run.
         """
-        run = await self._read(str(run_id))
+        run = await self._read(check_run_id(run_id))
         if self._guard.is_enabled:
             await self._guard.require_on("read", run)
         return run

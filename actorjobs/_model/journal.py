@@ -18,6 +18,7 @@ from actorjobs._model.batch_key import BatchKey
 from actorjobs._model.lifecycle import is_result_rejected
 from actorjobs._model.run import NIL_ID, ErrorInfo, RunState, describe_state, is_run_id
 from actorjobs._support.validation import normalize_name, normalize_tenant, set_fields
+from actorjobs.errors import InvalidOption
 
 MAX_MESSAGE_NAME_LENGTH = 100
 
@@ -286,6 +287,16 @@ class RunKey:
         set_fields(self, job=normalize_name(self.job), key=normalize_name(self.key), queue=normalize_name(self.queue))
         if self.tenant is not None:
             set_fields(self, tenant=normalize_tenant(self.tenant))
+
+
+def check_run_id(run_id: object) -> str:
+    """Return a caller's run ID as a string, raising `InvalidOption` for a `RunKey`."""
+    if isinstance(run_id, RunKey):
+        raise InvalidOption(
+            "Expected a run ID, got the address from job.key(), which only runs.send() accepts. "
+            f"Find the run with runs.list(job={run_id.job!r}, idempotency_key=...), and pass its ID."
+        )
+    return str(run_id)
 
 
 class Position(Protocol):

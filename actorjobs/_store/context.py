@@ -28,6 +28,7 @@ from actorjobs._codec import LIMITS, clip, encode
 from actorjobs._jobs.partition_key import HOLDS
 from actorjobs._jobs.partitions import Partitions
 from actorjobs._model.claims import Fence
+from actorjobs._model.journal import check_run_id
 from actorjobs._model.run import Attempt, Run, RunState
 from actorjobs._store.schema.bulk import delete_among, fetch_among, insert_rows, lock_rows
 from actorjobs._store.schema.columns import ADAPTERS, among
@@ -209,7 +210,7 @@ class StoreContext:
         Raises:
             RunNotFound: The run does not exist in this namespace.
         """
-        query = select(runs).where(runs.c.namespace == self.namespace, runs.c.id == str(run_id))
+        query = select(runs).where(runs.c.namespace == self.namespace, runs.c.id == check_run_id(run_id))
         row = self.fetch_one(connection, query.with_for_update() if lock else query)
         if row is None:
             raise self.not_found(run_id)

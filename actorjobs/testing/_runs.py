@@ -19,6 +19,7 @@ from actorjobs._jobs.dispatch.chain import find_foreign_links
 from actorjobs._jobs.dispatch.request import run_failed_error
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.versions.links import merge_result
+from actorjobs._model.journal import check_run_id
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING, is_result_rejected
 from actorjobs._model.run import (
     BLOCKED_UNTIL,
@@ -140,6 +141,7 @@ class MemoryRuns:
         """The dependency that each dependent was canceled with, by the dependent's ID."""
 
     def __getitem__(self, run_id: str) -> MemoryRun:
+        run_id = check_run_id(run_id)
         if run_id not in self._runs:
             raise RunNotFound(f"Run {run_id} was not dispatched through this test double.")
         return self._runs[run_id]

@@ -14,6 +14,7 @@ from actorjobs._engine.results import Results
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import running_context
 from actorjobs._jobs.dispatch.request import run_failed_error
+from actorjobs._model.journal import check_run_id
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import HistoryEntry, Run, RunState, describe_state, progress_report
 from actorjobs._worker.streams.reader import StreamReader
@@ -126,7 +127,7 @@ class RunWaiter:
         started_at = time.monotonic()
         with slot_loan.get():
             while True:
-                run = await self._read(str(run_id))
+                run = await self._read(check_run_id(run_id))
                 history = () if run == previous else await self._store.runs.history(run_id)
                 previous = run
                 is_finished = run.state in TERMINAL

@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 from sqlalchemy import ColumnElement, Connection, bindparam, delete, func, select, union_all
 
 from actorjobs._codec.encryption import ENCRYPTED, is_encrypted
+from actorjobs._model.journal import check_run_id
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING, advance
 from actorjobs._model.logs import LogLine
 from actorjobs._model.run import (
@@ -333,10 +334,11 @@ class RunStore(Repository):
     @reads
     def logs(self, connection: Connection, run_id: str) -> Sequence[LogLine]:
         """Return the log lines of the run's finished attempts, oldest first."""
-        query = select(runs.c.id).where(runs.c.namespace == self._context.namespace, runs.c.id == str(run_id))
+        run_id = check_run_id(run_id)
+        query = select(runs.c.id).where(runs.c.namespace == self._context.namespace, runs.c.id == run_id)
         if connection.execute(query).first() is None:
             raise self._context.not_found(run_id)
-        return fetch_logs(self._context, connection, str(run_id))
+        return fetch_logs(self._context, connection, run_id)
 
     @reads
     def history(self, connection: Connection, run_id: str) -> Sequence[HistoryEntry]:
