@@ -144,7 +144,7 @@ class DispatchPipeline:
         # The fast path applies only if nothing inspects individual payloads or creates a span per run.
         has_hooks = bool(self._middleware) or self._authorize is not None
         inspects_each = has_hooks or services.registry.partitions.has_any or self._is_tracing
-        if isinstance(envelopes, Envelopes) and not inspects_each:
+        if isinstance(envelopes, Envelopes) and not inspects_each and _is_validated(envelopes, services.registry):
             return await commit(map_envelopes(envelopes, self._complete))
         envelopes = list(envelopes)
         accept_all = partial(self._accept_all, commit=commit)
@@ -273,6 +273,12 @@ def check_envelope(envelope: Envelope, registry: Registry) -> Envelope:
     if definition is not None and envelope in definition.validated:
         return envelope
     return validate_envelope(envelope, definition)
+
+
+def _is_validated(envelopes: Envelopes, registry: Registry) -> bool:
+    """Return `False` if the registered job has yet to validate the payloads, as those of a `JobRef`."""
+    definition = registry.jobs.get(envelopes.shared.job)
+    return definition is None or definition.payload is envelopes.schema
 
 
 def complete_envelope(envelope: Envelope, registry: Registry) -> Envelope:

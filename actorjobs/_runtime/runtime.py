@@ -491,10 +491,12 @@ class Runtime(DispatchMixin, Dispatcher):
     async def dispatch_many(
         self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None
     ) -> list[RunHandle[Any]]:
-        """Dispatch several envelopes atomically, in one transaction.
+        """Dispatch several envelopes together.
 
-        If an envelope is rejected, no runs are created and the error message gives the
-        envelope's index.
+        If an envelope is invalid, no runs are created and the error message gives the
+        envelope's index. The runs are committed in one transaction, except that SQLite
+        may split more than 5,000 runs across several if you omit `tx`. If such a dispatch
+        is interrupted, dispatch the same envelopes again.
 
         Args:
             envelopes: The envelopes to dispatch, as built by `job.envelope(...)`.

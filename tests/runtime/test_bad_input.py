@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import enum
+import inspect
 import re
 import uuid
 from collections.abc import Awaitable, Callable, Iterator
@@ -16,6 +17,8 @@ import pytest
 from pydantic import BaseModel, ConfigDict, field_validator
 
 import actorjobs as aj
+from actorjobs._jobs.dispatch.envelopes import Envelopes
+from actorjobs.testing import RecordingDispatcher
 from tests.conftest import MakeRuntime
 
 ONCE = aj.Retry(attempts=1)
@@ -167,6 +170,51 @@ async def test_dispatch_many_requires_a_list_of_envelopes(runtime: aj.Runtime) -
         await runtime.dispatch_many([1])  # type: ignore[list-item]
     with pytest.raises(aj.InvalidOption, match="Expected a list of envelopes"):
         await runtime.dispatch_many(work.envelope(Work()))  # type: ignore[arg-type]
+
+
+async def test_payloads_of_an_outdated_reference_are_validated_in_bulk(runtime: aj.Runtime) -> None:
+    class Outdated(BaseModel):
+        n: str
+
+    envelopes = aj.JobRef("bad:work", Outdated, int, queue="work").envelopes([Outdated(n="1"), Outdated(n="x")])
+    with pytest.raises(aj.PayloadInvalid, match="Envelope 1"):
+        await runtime.dispatch_many(envelopes)
+    async with runtime.batch("outdated") as batch:
+        with pytest.raises(aj.PayloadInvalid, match="Envelope 1"):
+            await batch.dispatch_many(envelopes)
+    assert not await runtime.runs.list()
+
+
+async def test_validated_envelopes_are_never_built_in_bulk(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(Envelopes, "__getitem__")
+    async with make_runtime(work, defaults=aj.JobDefaults(timeout=60)).client() as runtime:
+        await runtime.dispatch_many(work.envelopes([Work(), Work()]))
+        async with runtime.batch("valid") as batch:
+            await batch.dispatch_many(work.envelopes([Work(), Work()]))
+        assert len(await runtime.runs.list()) == 4
+
+
+async def test_run_key_is_refused_wherever_a_run_id_is_required(runtime: aj.Runtime) -> None:
+    await work.options(idempotency_key="k", delay=60).dispatch(Work())
+    key: Any = work.key("k")
+    refusal = r"runs\.list\(job='bad:work', idempotency_key="
+    others = {"reschedule": [datetime.now(UTC)], "handle": ["bad:work"]}
+    for name, method in inspect.getmembers(runtime.runs, inspect.ismethod):
+        if not name.startswith("_") and "run_id" in inspect.signature(method).parameters:
+
+            async def call(method: Any = method, name: str = name) -> None:
+                outcome = method(key, *others.get(name, ()))
+                await (outcome if inspect.isawaitable(outcome) else anext(outcome))
+
+            with pytest.raises(aj.InvalidOption, match=refusal):
+                await call()
+    for job in (work, WorkClass):
+        with pytest.raises(aj.InvalidOption, match=refusal):
+            job.handle(key)
+    with pytest.raises(aj.InvalidOption, match=refusal):
+        await RecordingDispatcher().runs.get(key)
 
 
 @pytest.mark.long

@@ -544,6 +544,15 @@ async def test_large_insert_returns_one_result_per_envelope(store: Store, monkey
     assert (await store.runs.count_by_state(EVERYTHING))[RunState.QUEUED] == 11
 
 
+async def test_invalid_envelope_in_a_later_chunk_leaves_no_runs(store: Store) -> None:
+    valid = [envelope() for _ in range(5000)]
+    with pytest.raises(InvalidOption, match=r"^Envelope 5000: priority"):
+        await store.dispatches.insert_all([*valid, envelope(priority=99)])
+    assert not any((await store.runs.count_by_state(EVERYTHING)).values())
+    valid.append(envelope())
+    assert [result.run_id for result in await store.dispatches.insert_all(valid)] == [sent.id for sent in valid]
+
+
 async def test_text_in_boolean_column_does_not_pause_queue(store: Store) -> None:
     await store.queues.declare(["q"])
     async with store.engine.begin() as connection:

@@ -14,14 +14,16 @@ class Envelopes(Sequence[Envelope]):
 
     `shared` holds all other fields. An envelope is built only when it is accessed,
     which makes bulk dispatch much faster than building each envelope up front.
+    `schema` is the payload schema that has validated every payload.
     """
 
-    __slots__ = ("entries", "shared")
+    __slots__ = ("entries", "schema", "shared")
 
-    def __init__(self, shared: Envelope, entries: Sequence[tuple[str, str, str]]) -> None:
+    def __init__(self, shared: Envelope, entries: Sequence[tuple[str, str, str]], schema: object) -> None:
         """Store the template and one `(id, payload JSON, traceparent)` tuple per run."""
         self.shared = shared
         self.entries = entries
+        self.schema = schema
 
     def __len__(self) -> int:
         return len(self.entries)
@@ -34,7 +36,7 @@ class Envelopes(Sequence[Envelope]):
 
     def __getitem__(self, index: int | slice) -> Envelope | Envelopes:
         if isinstance(index, slice):
-            return Envelopes(self.shared, self.entries[index])
+            return Envelopes(self.shared, self.entries[index], self.schema)
         run_id, payload, traceparent = self.entries[index]
         fields = {"id": run_id, "payload": codec.decode(payload)}
         return with_inherited_trace(self.shared.model_copy(update=fields), traceparent)
@@ -43,7 +45,7 @@ class Envelopes(Sequence[Envelope]):
 def map_envelopes(envelopes: Sequence[Envelope], change: Callable[[Envelope], Envelope]) -> Sequence[Envelope]:
     """Apply a change that does not depend on a run's ID, payload, or trace."""
     if isinstance(envelopes, Envelopes):
-        return Envelopes(change(envelopes.shared), envelopes.entries)
+        return Envelopes(change(envelopes.shared), envelopes.entries, envelopes.schema)
     return [change(envelope) for envelope in envelopes]
 
 

@@ -34,7 +34,7 @@ from actorjobs._jobs.options.spec import (
 from actorjobs._jobs.options.unique import unique_digest, with_optional_fields
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._model import tracestate
-from actorjobs._model.journal import RunKey
+from actorjobs._model.journal import RunKey, check_run_id
 from actorjobs._model.lifecycle import is_result_rejected
 from actorjobs._model.run import (
     Accepted,
@@ -99,7 +99,7 @@ class RunHandle(Generic[R_co]):
             dispatcher: The runtime to query. Defaults to the open runtime.
             existing: Whether the dispatch returned an existing run.
         """
-        self.id = id
+        self.id = check_run_id(id)
         self.existing = existing
         self._job = job
         self._decode = decode
@@ -416,8 +416,9 @@ class BaseDispatchable(Generic[R]):
     def key(self, key: str) -> RunKey:
         """Return the address of the run that has, or will have, an idempotency key.
 
-        Pass the address to `Runs.send` instead of a run ID. The tenant is the one that a
-        dispatch would use.
+        Pass the address to `Runs.send` instead of a run ID. Other operations require the
+        run ID, so find the run with `runs.list(job=..., idempotency_key=...)`. The
+        tenant is the one that a dispatch would use.
 
         Args:
             key: The `idempotency_key` of the dispatch, from 1 to 255 characters.
@@ -485,7 +486,8 @@ class BaseDispatchable(Generic[R]):
         if first.unique is not None or first.idempotency_key is not None:  # Both need a check per payload.
             return [first, *(self._envelope(self._build(decode(text), options)) for text in payloads[1:])]
         trace = inherited_fields().get("traceparent")
-        return Envelopes(first, [(new_id(), text, trace or new_traceparent()) for text in payloads])
+        entries = [(new_id(), text, trace or new_traceparent()) for text in payloads]
+        return Envelopes(first, entries, self._signature.payload)
 
     def _build_link(self, partial_payload: tuple[Any, tuple[str, ...]]) -> ChainLink[R]:
         """Build a chain link from a partial payload and the names of its missing fields."""

@@ -171,20 +171,28 @@ class Dispatches:
             return await self._user_transactions.run(
                 tx, lambda connection: self._accept_all(connection, envelopes), fast_path=self._fast_path(envelopes)
             )
-        max_size = self._context.dialect.max_insert_size or len(envelopes)
-        if len(envelopes) > max_size and not self._admission.is_needed(shared_views(envelopes)):
-            results: list[Accepted] = []
-            try:
-                for group in batched(envelopes, max_size):
-                    results += await self.insert_all(group)
-            except StoreUnavailable as error:
-                error.may_have_committed |= bool(results)
-                raise
-            return results
         # Build large inserts in a thread, where they block neither the event loop nor
         # other writers.
         rows = await asyncio.to_thread(envelopes_to_rows, envelopes) if len(envelopes) >= LARGE_INSERT_SIZE else None
+        max_size = self._context.dialect.max_insert_size or len(envelopes)
+        if rows and len(rows) > max_size and not self._admission.is_needed(shared_views(envelopes)):
+            return await self._insert_in_chunks(envelopes, rows, max_size)
         return await self._context.requests.write(lambda connection: self._accept_all(connection, envelopes, rows))
+
+    async def _insert_in_chunks(self, envelopes: Sequence[Envelope], rows: NewRows, size: int) -> list[Accepted]:
+        """Commit plain runs in several transactions, unless any of their rows is invalid."""
+        for index, row in enumerate(rows):
+            if isinstance(row, Exception):
+                raise _add_index(row, index)
+        results: list[Accepted] = []
+        try:
+            for chunk, chunk_rows in zip(batched(envelopes, size), batched(rows, size), strict=True):
+                accept = partial(self._accept_all, envelopes=chunk, rows=chunk_rows, first_index=len(results))
+                results += await self._context.requests.write(accept)
+        except StoreUnavailable as error:
+            error.may_have_committed |= bool(results)
+            raise
+        return results
 
     def insert_in(
         self, envelopes: Sequence[Envelope], tx: Transaction, *, atomic: Atomic = nullcontext
@@ -201,7 +209,7 @@ class Dispatches:
         )
 
     def _accept_all(
-        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows | None = None
+        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows | None = None, first_index: int = 0
     ) -> list[Accepted]:
         admission = self._admission.admit(connection, envelopes, rows or envelopes_to_rows(envelopes), KEY_LOCK_TIMEOUT)
         results = admission.results
@@ -212,11 +220,16 @@ class Dispatches:
                 inserted_ids = [other.run_id for other in results if isinstance(other, Accepted) and not other.existing]
                 delete_runs(connection, inserted_ids)
                 admission.restore_keys(range(len(results)))
-                if len(results) > 1:
-                    result.args = (f"Envelope {index}: {result}",)
-                raise result
+                is_only_envelope = first_index == 0 and len(results) == 1
+                raise result if is_only_envelope else _add_index(result, first_index + index)
         admission.apply()
         return [result for result in results if isinstance(result, Accepted)]
+
+
+def _add_index(error: Exception, index: int) -> Exception:
+    """Prefix the error's message with the index of its envelope, and return the error."""
+    error.args = (f"Envelope {index}: {error}",)
+    return error
 
 
 def find_inserted(

@@ -68,7 +68,8 @@ class Accepting(StoreFixtures):
         assert await store.runs.get(sent.id) == before
 
     async def test_bulk_envelopes_keep_their_own_payloads_and_traces(self, store: Store, peer: Store) -> None:
-        bulk = Envelopes(envelope(tags=("import",)), [(new_id(), f'{{"n":{n}}}', new_traceparent()) for n in range(3)])
+        entries = [(new_id(), f'{{"n":{n}}}', new_traceparent()) for n in range(3)]
+        bulk = Envelopes(envelope(tags=("import",)), entries, schema=None)
         ids = [run_id for run_id, _, _ in bulk.entries]
         assert await store.dispatches.insert_all(bulk) == [
             Accepted(run_id=new_run_id, existing=False) for new_run_id in ids
