@@ -18,6 +18,7 @@ from contextlib import suppress
 from copy import copy
 from functools import cached_property
 from typing import Any, NoReturn, TypeAlias, TypeVar
+from uuid import UUID
 
 import orjson
 from pydantic import BaseModel, TypeAdapter, ValidationError
@@ -53,11 +54,11 @@ def encode(value: object, *, what: str = "payload", limit: int = MAX_SIZE, error
         The JSON text.
     """
     try:
-        raw = orjson.dumps(value, default=_write_model)
+        raw = orjson.dumps(value, default=_write_other_type)
     except (TypeError, ValueError, RecursionError):
         _reject_invalid(value, what, error)
         try:  # All keys are strings, but orjson needs this option for subclasses such as `StrEnum`.
-            raw = orjson.dumps(value, default=_write_model, option=orjson.OPT_NON_STR_KEYS)
+            raw = orjson.dumps(value, default=_write_other_type, option=orjson.OPT_NON_STR_KEYS)
         except (TypeError, ValueError, RecursionError):
             _reject(value, what, error)
     _check(raw, value, what=what, limit=limit, error=error)
@@ -169,9 +170,11 @@ def _too_large_error(raw: bytes, what: str, limit: int, error: ErrorClass) -> Ex
     return error(f"Expected {what} to be at most {limit:,} bytes as JSON, got {len(raw):,}. {advice}")
 
 
-def _write_model(value: object) -> object:
+def _write_other_type(value: object) -> object:
     if isinstance(value, BaseModel):
         return value.model_dump(mode="json", by_alias=False, round_trip=True, warnings=False)
+    if isinstance(value, UUID):  # orjson rejects subclasses, such as asyncpg's.
+        return UUID(int=value.int)
     raise TypeError
 
 

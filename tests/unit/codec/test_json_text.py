@@ -14,6 +14,7 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
+from asyncpg.pgproto import pgproto
 from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, RootModel
@@ -327,3 +328,14 @@ def test_parse_handles_almost_valid_json(text: str) -> None:
 def test_decode_rejects_invalid_json() -> None:
     with pytest.raises(PayloadInvalid, match="Cannot decode stored JSON"):
         codec.decode(f"{{{SECRET}")
+
+
+class OrderID(uuid.UUID):
+    def __str__(self) -> str:
+        return f"order-{self.hex}"
+
+
+@pytest.mark.parametrize("kind", [OrderID, pgproto.UUID])
+def test_uuid_subclass_is_encoded_like_a_uuid(kind: type[uuid.UUID]) -> None:
+    text = "8c4823a4-5729-44b1-b693-15aa6b72f573"
+    assert codec.encode({"ids": [kind(text), None]}) == f'{{"ids":["{text}",null]}}'
