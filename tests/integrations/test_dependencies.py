@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 import os
 import threading
@@ -366,3 +367,31 @@ def test_mistakes_are_reported_at_import() -> None:
     injector: Any = Dependencies
     with pytest.raises(aj.InvalidOption, match="Expected an injector"):
         aj.inject(injector)
+
+
+async def test_injected_values_are_passed_by_keyword() -> None:
+    def replace_resource(function: Any) -> Any:
+        @functools.wraps(function)
+        async def wrapper(*args: Any, **kwargs: Any) -> Any:
+            return await function(*args, **kwargs | {"resource": "replaced"})
+
+        return wrapper
+
+    class Service:
+        @inject
+        @replace_resource
+        async def method(self, first: int, /, resource: Resource, last: int = 0) -> Any:
+            return first, resource, last
+
+    @inject
+    async def positional(resource: Resource, first: int, /) -> Any:
+        return resource, first
+
+    @inject
+    async def variadic(resource: Resource, *rest: int, **named: int) -> Any:
+        return resource, rest, named
+
+    assert await Service().method(1, 2) == (1, "replaced", 2)
+    assert await positional(1) == ("resource of None", 1)
+    assert await variadic(a=1) == ("resource of None", (), {"a": 1})
+    assert await variadic(1, 2, a=3) == ("resource of None", (1, 2), {"a": 3})

@@ -159,14 +159,27 @@ class _Injection:
         arguments = signature.bind_partial(*args, **kwargs).arguments | explicit
 
         def call(**values: Any) -> Any:
-            bound = BoundArguments(self._signature, cast("Any", values | arguments))
-            return self._function(*bound.args, **bound.kwargs)
+            return self._call(values | arguments)
 
         if self._names.issubset(arguments):
             return call, None
         # A scope that spans steps would be rolled back by a suspension, after they were recorded.
         require_step(f"Calling {self._function.__name__}(), which has injected parameters,")
         return call, self._supply
+
+    def _call(self, arguments: dict[str, Any]) -> Any:
+        """Call the function, passing the injected values by keyword wherever possible."""
+        # FastAPI passes them by keyword, and decorators such as dependency-injector's rely on that.
+        parameters = self._signature.parameters
+        has_varargs = any(parameters[name].kind is Parameter.VAR_POSITIONAL for name in arguments)
+        keywords: dict[str, Any] = {}
+        if not has_varargs:  # Otherwise, all parameters before `*args` must be passed by position.
+            for name in self._names.intersection(arguments):
+                if parameters[name].kind is Parameter.POSITIONAL_OR_KEYWORD:
+                    keywords[name] = arguments.pop(name)
+        # `BoundArguments` passes everything after the first missing argument by keyword.
+        bound = BoundArguments(self._signature, cast("Any", arguments))
+        return self._function(*bound.args, **bound.kwargs, **keywords)
 
 
 def _resolve_annotation(parameter: Parameter, function: Any, local_names: Mapping[str, Any]) -> Parameter:
