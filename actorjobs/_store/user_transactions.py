@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Engine, event
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, UnboundExecutionError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.util import greenlet_spawn
 
@@ -46,7 +46,8 @@ class UserTransactions:
     Each `tx` must be a result of `resolve_transaction`.
 
     Raises:
-        InvalidOption: The transaction belongs to another database.
+        InvalidOption: The transaction belongs to another database, or the session has
+            no default engine.
         TransactionRolledBack: The database rolled back the whole transaction.
         ValueRejected: The database rejected a value.
         StoreUnavailable: Any other database error occurred.
@@ -94,6 +95,12 @@ class UserTransactions:
     def _translate_errors(self) -> Generator[None]:
         try:
             yield
+        except UnboundExecutionError:
+            raise InvalidOption(
+                "Expected the session in tx= to have a default engine, got a session without one, as with binds=. "
+                "Pass its connection to the store's database, as in tx=session.connection({'mapper': Order}). "
+                "With an AsyncSession, await that call."
+            ) from None
         except (DBAPIError, PoolTimeout, OSError) as error:
             if isinstance(error, DBAPIError) and self._context.database.is_data_error(error):
                 raise value_rejected(error) from error

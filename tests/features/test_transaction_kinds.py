@@ -14,7 +14,7 @@ import pytest
 from psycopg.rows import dict_row
 from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
-from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 from sqlalchemy.pool import NullPool
 
 import actorjobs as aj
@@ -29,6 +29,15 @@ Begin = Callable[[str], AbstractAsyncContextManager[Any]]
 
 class Rollback(Exception):
     pass
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True)
 
 
 class Ordered(aj.Event):
@@ -266,6 +275,25 @@ async def test_sqlmodel_sessions(sqlite_url: str) -> None:
         with sqlmodel.Session(create_engine(sqlite_url, poolclass=NullPool)) as uncommitted:
             await asyncio.to_thread(mail.options(tx=uncommitted).dispatch_sync)
         assert await count_runs(runtime) == 1
+
+
+async def test_async_session_without_a_default_engine_is_rejected(sqlite_url: str) -> None:
+    async with aj.Runtime(jobs=[mail], store=sqlite_url).client() as runtime:
+        async with AsyncSession(binds={Order: runtime.store.engine}) as session:
+            with pytest.raises(aj.InvalidOption, match=r"session\.connection"):
+                await mail.options(tx=session).dispatch(1)
+            await mail.options(tx=await session.connection({"mapper": Order})).dispatch(2)
+            await session.commit()
+        assert [run.payload for run in await runtime.runs.list()] == [{"order": 2}]
+
+
+def test_session_without_a_default_engine_is_rejected(sqlite_url: str) -> None:
+    engine = create_engine(sqlite_url, poolclass=NullPool)
+    with aj.Runtime(jobs=[mail], store=sqlite_url).client_sync(), Session(binds={Order: engine}) as session:
+        with pytest.raises(aj.InvalidOption, match=r"session\.connection"):
+            mail.options(tx=session).dispatch_sync(1)
+        mail.options(tx=session.connection({"mapper": Order})).dispatch_sync(2)
+        assert session.connection({"mapper": Order}).scalar(text("SELECT count(*) FROM actorjobs_runs")) == 1
 
 
 def test_scoped_session_is_resolved_at_dispatch_in_the_calling_thread(sqlite_url: str) -> None:
