@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -230,3 +231,33 @@ def test_worker_extensions_are_noted_and_extreme_limits_are_migrated(run: Run, t
     assert "Despite retry_on_worker_lost" in output
     assert "left out" not in output
     assert "serializer" not in output
+
+
+FREE_FORM = """
+from celery import Celery
+
+app = Celery("free", broker="memory://")
+
+@app.task(name="shop.report")
+def report(): ...
+
+@app.task(name="shop.fetch", autoretry_for=(OSError,))
+async def fetch(): ...
+
+names = ("清理日志", "Отчёт", "V2 日报", "v2 周报", "v2-2", "x" * 200, "x" * 201)
+app.conf.beat_schedule = {
+    name: {"task": "shop.report", "schedule": 3600, "options": {"argsrepr": "(hidden)"}} for name in names
+}
+"""
+
+
+def test_schedules_get_valid_names_and_async_tasks_are_noted(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "free.py").write_text(FREE_FORM, encoding="utf-8")
+    output = run("actorjobs", "migrate", "celery", "free:app", "--to", "moved.py")
+    assert "to do: free.py:9: The generated job does not await an async def task" in output
+    assert "left out" not in output
+    run("python", "-c", "import moved")
+    source = (tmp_path / "moved.py").read_text(encoding="utf-8")
+    names = re.findall(r'aj\.Schedule\(\s+"(.*)"', source)
+    assert sorted(names) == ["shop.report", "shop.report-2", "v2", "v2-2", "v2-3", "x" * 126 + "-2", "x" * 128]
+    assert source.count('meta={"celery": {"argsrepr": "(hidden)"}}') == len(names)

@@ -23,7 +23,7 @@ from actorjobs.integrations.celery._migration.layout import (
     render_standalone,
 )
 from actorjobs.integrations.celery._migration.notes import Kind, Note, Notes, source_location
-from actorjobs.integrations.celery._migration.schedules import GeneratedSchedule, write_schedule
+from actorjobs.integrations.celery._migration.schedules import GeneratedSchedule, choose_schedule_names, write_schedule
 from actorjobs.integrations.celery._migration.settings import (
     find_settings_modules,
     note_calls,
@@ -96,15 +96,17 @@ def migrate(app: Celery, name: str, module: str = "myapp.jobs") -> Migration:
         elif _try_execute((job := write_job(tasks[key], aliases[key], function, note)).source, defined, note):
             jobs |= dict.fromkeys((key, *aliases[key]), job)
     schedules: list[GeneratedSchedule] = []
-    for entry_name, entry in sorted(_schedules(app).items()):
+    entries = _schedules(app)
+    schedule_names = choose_schedule_names(entries)
+    for entry_name, entry in sorted(entries.items()):
         location = settings.locate(f'"{entry_name}"') or settings.locate(f"'{entry_name}'")
         key = entry["task"]
         note = notes.at(f"{location or 'beat_schedule'} ({entry_name})")
         if key not in jobs:
             note(Kind.OMITTED, f"There is no job for {key}.")
-        elif (schedule := write_schedule(entry_name, entry, app.tasks[key], jobs[key].name, note)) and _try_execute(
-            schedule.source, defined, note
-        ):
+            continue
+        schedule = write_schedule(schedule_names[entry_name], entry, app.tasks[key], jobs[key].name, note)
+        if schedule is not None and _try_execute(schedule.source, defined, note):
             schedules.append(schedule)
     if schedules and app.conf.beat_schedule:
         notes.add(settings.locate("beat_schedule"), Kind.DIFFERS, _ABOUT_SCHEDULES)

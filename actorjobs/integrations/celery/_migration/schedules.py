@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 from celery.schedules import crontab, maybe_schedule, schedule
 
@@ -19,6 +19,8 @@ from actorjobs.integrations.celery._migration.text import INDENT, literal, quote
 from actorjobs.integrations.celery._names import job_name, queue_name
 from actorjobs.integrations.celery._transport.message import run_priority, time_limit
 
+_MAX_NAME_LENGTH: Final = 128
+
 
 @frozen
 class GeneratedSchedule:
@@ -26,6 +28,26 @@ class GeneratedSchedule:
 
     source: str
     queue: str | None
+
+
+def choose_schedule_names(entries: Mapping[str, Any]) -> dict[str, str]:
+    """Choose a valid, unique schedule name for each beat entry, whose key is free text."""
+    names: dict[str, str] = {}
+    # A key that is already a valid name comes first, so that it is never numbered.
+    for key in sorted(entries, key=lambda key: (_to_name(key) != key, key)):
+        stem = _to_name(key) or _to_name(entries[key]["task"])
+        name = stem
+        number = 1
+        while name in names.values():
+            number += 1
+            suffix = f"-{number}"
+            name = stem[: _MAX_NAME_LENGTH - len(suffix)] + suffix
+        names[key] = name
+    return names
+
+
+def _to_name(text: str) -> str:
+    return job_name(text)[:_MAX_NAME_LENGTH].rstrip("-")
 
 
 def write_schedule(name: str, entry: Mapping[str, Any], task: Any, job: str, note: Note) -> GeneratedSchedule | None:
@@ -48,7 +70,7 @@ def write_schedule(name: str, entry: Mapping[str, Any], task: Any, job: str, not
     job += f".options({text})" if options else ""
     arguments = [*map(quote, args), f"**{quote(kwargs)}"] if kwargs else [*map(quote, args)]
     job += f".envelope({', '.join(arguments)})" if arguments else ""
-    lines = [f'"{job_name(name).rstrip("-")}"', f"job={job}", *timing]
+    lines = [quote(name), f"job={job}", *timing]
     source = "aj.Schedule(\n" + "".join(f"{INDENT}{line},\n" for line in lines) + ")"
     return GeneratedSchedule(source=source, queue=options.get("queue"))
 
@@ -61,8 +83,9 @@ def _options(celery_options: Mapping[str, Any], broker: str, note: Note) -> dict
                 options["queue"] = queue_name(value)
             case "priority":
                 options["priority"] = run_priority(value, broker)
-            case "headers":
-                options["meta"] = {"celery": {"headers": value}}
+            case "headers" | "argsrepr" | "kwargsrepr":
+                metadata = options.setdefault("meta", {"celery": {}})["celery"]
+                metadata[name] = value
             case "time_limit" | "soft_time_limit" if not value:
                 pass
             case "time_limit":

@@ -41,6 +41,10 @@ _RESERVED: Final = {"celery_app", "actorjobs"}
 _PERIODS: Final = {"s": 1, "m": 60, "h": 3600}
 _ERRBACK: Final = re.compile(r"_*(req\w*|context|ctx|task)? _*(exc|err)\w* _*(tb|trace)\w*( .*)?")
 """The parameter names of an errback, as in `def on_error(request, exc, traceback)`."""
+_ABOUT_COROUTINES: Final = (
+    "The generated job does not await an async def task, so its runs fail. Make it a native job by declaring its "
+    "handler with async def and moving the task's code into it."
+)
 
 
 @frozen
@@ -56,6 +60,8 @@ def write_job(task: Any, aliases: Sequence[str], name: str, note: Note) -> Gener
     """Generate the job for a task and its aliases."""
     parameters = _parameters(task)
     options = _options(task, note)
+    if inspect.iscoroutinefunction(_get_run_method(task)):
+        note(Kind.TO_DO, _ABOUT_COROUTINES)
     if aliases:
         options = {"routing_keys": literal(list(aliases)) or "", **options}
     if _ERRBACK.fullmatch(" ".join(parameter.name for parameter in parameters)):
