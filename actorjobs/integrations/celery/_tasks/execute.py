@@ -18,7 +18,6 @@ from celery import signals, states
 from celery.app.task import Context
 from celery.app.trace import build_tracer, setup_worker_optimizations
 from celery.exceptions import Retry, SoftTimeLimitExceeded
-from celery.utils.saferepr import saferepr
 from kombu.pools import producers
 from kombu.utils.json import dumps
 
@@ -32,7 +31,9 @@ from actorjobs.integrations.celery._tasks.backend import prepare_backend
 from actorjobs.integrations.celery._transport.consumer import with_publisher_confirms
 from actorjobs.integrations.celery._transport.message import (
     REQUEST_HEADERS,
+    build_reprs,
     extract_continuation,
+    extract_reprs,
     parse_datetime,
     read_json,
     soft_limit,
@@ -43,7 +44,7 @@ POSITIONAL: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
 _RETRY: Final = "celery_retry"
 """The checkpoint key for the arguments and request changes of a `self.retry()` call."""
 _retries = ContextVar[list[tuple[Any, BaseException | None]]]("celery_retries")
-"""The signatures that `self.retry()` would have published, each with the error being handled."""
+"""The signatures that `self.retry()` would have published, each with its error."""
 _prepare_lock = threading.Lock()
 """A lock for one-time setup, because `@cache` does not prevent concurrent calls."""
 
@@ -89,7 +90,13 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     task_id = metadata.get("id") or ctx.run_id
     request = _build_request(task, ctx, metadata, task_id)
     if (retry_state := ctx.state.get(_RETRY)) is not None:
-        args, kwargs, changed = read_json(retry_state)
+        retry_args, retry_kwargs, changed = read_json(retry_state)
+        # The producer's texts describe only the original arguments.
+        if retry_args != list(args):
+            request["argsrepr"] = None
+        if retry_kwargs != kwargs:
+            request["kwargsrepr"] = None
+        args, kwargs = retry_args, retry_kwargs
         retried = changed["retries"] - request["retries"]
         request["delivery_info"]["redelivered"] = ctx.attempt > ctx.failures + retried + 1
         request |= {**changed, "parent_id": task_id}  # In Celery, a task is the parent of its retry.
@@ -97,8 +104,7 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
             prepare_backend(task.app)
             task.backend.mark_as_revoked(task_id, "expired", request=Context(request))
             raise Cancel("The task expired before its retry.")
-    max_length = task.app.amqp.argsrepr_maxsize
-    request |= {"argsrepr": saferepr(tuple(args), max_length), "kwargsrepr": saferepr(kwargs, max_length)}
+    request |= build_reprs(args, kwargs, task.app.amqp) | extract_reprs(request)
     retries: list[tuple[Any, BaseException | None]] = []
     _retries.set(retries)
     seconds = soft_limit(metadata) or time_limit(task.soft_time_limit or task.app.conf.task_soft_time_limit)
@@ -220,6 +226,7 @@ def _prepare(app: Any) -> None:
 def _get_tracer(task: Any) -> Any:
     _prepare(task.app)
     task.signature_from_request = partial(_intercept_retry, task.signature_from_request)
+    task.retry = partial(_retry_and_capture_error, task.retry)
     return build_tracer(task.name, task, app=task.app)
 
 
@@ -232,11 +239,30 @@ def _intercept_retry(original: Any, *args: Any, **options: Any) -> Any:
     return task_signature
 
 
+def _retry_and_capture_error(original: Any, /, *args: Any, **options: Any) -> Any:
+    """Call `self.retry()` and capture its `exc`, because the `Retry` may never leave the task."""
+    try:
+        outcome = original(*args, **options)
+    except Retry as raised:
+        _capture_error(raised)
+        raise
+    _capture_error(outcome)
+    return outcome
+
+
+def _capture_error(outcome: Any) -> None:
+    retries = _retries.get(None)
+    if retries and isinstance(outcome, Retry) and isinstance(outcome.exc, BaseException):
+        task_signature, _ = retries[-1]
+        retries[-1] = (task_signature, outcome.exc)
+
+
 def _build_request(task: Any, ctx: JobContext[Any], metadata: Mapping[str, Any], task_id: str) -> dict[str, Any]:
     return {
         **(metadata.get("headers") or {}),  # Celery exposes these as attributes and as `headers`.
         **{name: metadata.get(name) for name in REQUEST_HEADERS},
         **extract_continuation(metadata),
+        **extract_reprs(metadata),
         "id": task_id,
         "task": task.name,
         "retries": metadata.get("retries") or 0,
@@ -280,6 +306,6 @@ def _checkpoint_retry(ctx: JobContext[Any], retry: Any) -> float:
     options = retry.options
     times = {"eta": options.get("countdown") or options.get("eta"), "expires": options.get("expires")}
     changed = {name: to_datetime(value).isoformat() if value else None for name, value in times.items()}
-    state = [list(retry.args), {**retry.kwargs}, {**changed, "retries": options["retries"]}]
+    state = [list(retry.args), {**retry.kwargs}, {**changed, **extract_reprs(options), "retries": options["retries"]}]
     ctx.checkpoint_sync(**{_RETRY: dumps(state)})
     return max((to_datetime(times["eta"] or 0) - now).total_seconds(), 0.0)

@@ -7,6 +7,8 @@ from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from typing import Any, Final, cast
 
+from celery.app.amqp import AMQP
+from celery.utils.saferepr import saferepr
 from kombu.serialization import loads
 from kombu.utils.json import dumps
 from pydantic_core import to_jsonable_python
@@ -28,9 +30,12 @@ REQUEST_HEADERS: Final = (
 )
 """The headers that are copied unchanged into the task's request."""
 
+_REPR_HEADERS: Final = ("argsrepr", "kwargsrepr")
+
 _PROTOCOL_HEADERS: Final = {
     *REQUEST_HEADERS,
-    *("lang", "task", "id", "retries", "argsrepr", "kwargsrepr", "compression", "traceparent", "tracestate", "baggage"),
+    *_REPR_HEADERS,
+    *("lang", "task", "id", "retries", "compression", "traceparent", "tracestate", "baggage"),
 }
 """The headers that belong to the protocol rather than to the application."""
 
@@ -119,7 +124,7 @@ def read_message(message: Message, accept: Collection[str]) -> tuple[Call, str]:
         args=args,
         kwargs=kwargs,
         options=_dispatch_options(headers, run_priority(message.properties.get("priority"), broker))
-        | {"meta": {"celery": _extract_metadata(message)}},
+        | {"meta": {"celery": _extract_metadata(message, args, kwargs)}},
         links=embed.get("callbacks") or (),
         errbacks=embed.get("errbacks") or (),
         chain=embed.get("chain") or (),
@@ -157,6 +162,7 @@ def read_signature(signature: Any, parent: Call, *, first: Any = None, chain: Se
         "ignore_result": celery_options.get("ignore_result"),
         "headers": celery_options.get("headers"),
     }
+    metadata |= extract_reprs(celery_options)
     priority = run_priority(celery_options.get("priority"), parent.broker)
     return Call(
         broker=parent.broker,
@@ -212,6 +218,19 @@ def extract_continuation(metadata: Mapping[str, Any]) -> Mapping[str, Any]:
     return continuation
 
 
+def extract_reprs(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `argsrepr` and `kwargsrepr` that are set in headers, options, or metadata."""
+    return {name: values[name] for name in _REPR_HEADERS if values.get(name) is not None}
+
+
+def build_reprs(args: Sequence[Any], kwargs: Mapping[str, Any], amqp: Any = AMQP) -> dict[str, str]:
+    """Return Celery's default `argsrepr` and `kwargsrepr`, within the size limits of `amqp`."""
+    return {
+        "argsrepr": saferepr(tuple(args), amqp.argsrepr_maxsize),
+        "kwargsrepr": saferepr(kwargs, amqp.kwargsrepr_maxsize),
+    }
+
+
 def read_json(text: str) -> Any:
     """Decode Celery JSON, including decimals, UUIDs, dates and times."""
     return loads(text, "application/json", "utf-8", accept=ACCEPTED)
@@ -232,10 +251,13 @@ def parse_datetime(value: str | datetime) -> datetime:
     return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
 
 
-def _extract_metadata(message: Message) -> Any:
+def _extract_metadata(message: Message, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Return the metadata to store with the run, for `call_task` and for operators."""
     headers = message.headers
     metadata = {name: headers.get(name) for name in ("id", "retries", *REQUEST_HEADERS)}
+    # Every message has these headers. Omit the defaults, which only repeat the payload.
+    defaults = build_reprs(args, kwargs)
+    metadata |= {name: text for name, text in extract_reprs(headers).items() if text != defaults[name]}
     delivery = message.delivery_info
     metadata["delivery"] = delivery["id"]
     metadata["route"] = {name: delivery.get(name) for name in ("exchange", "routing_key")}
