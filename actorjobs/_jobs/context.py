@@ -262,7 +262,11 @@ class JobContext(DispatchMixin, Generic[C]):
 
     @property
     def is_last_attempt(self) -> bool:
-        """Whether a failure of this attempt would exhaust the run's attempts."""
+        """Whether a failure of this attempt would exhaust the run's attempts.
+
+        An earlier attempt can also be the last, if its error is permanent or the retry
+        policy's `max_elapsed` has passed.
+        """
         return self.failures + 1 >= self.max_attempts
 
     @property

@@ -24,5 +24,13 @@ async def send_mail(ctx: aj.JobContext, to: str, subject: str, text: str) -> Non
     message.set_content(text)
     try:
         await ctx.actor(Mailer).smtp.send_message(message)
+    except aiosmtplib.SMTPRecipientsRefused as error:
+        if error.recipients[0].code >= 500:  # 4xx errors are temporary
+            raise aj.Fail(f"Recipient rejected: {to}") from error
+        raise
+    except aiosmtplib.SMTPResponseException as error:
+        if error.code >= 500:
+            raise aj.Fail(f"Message rejected with code {error.code}") from error
+        raise
     except OSError as error:
         raise aj.RestartActor("SMTP connection lost") from error
