@@ -37,6 +37,7 @@ from actorjobs._jobs.options.unique import Unique, omit_defaults, payload_digest
 from actorjobs._jobs.versions.payloads import has_same_arguments
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import (
+    INTERMEDIATE_TAG,
     Accepted,
     BatchInfo,
     Envelope,
@@ -321,7 +322,7 @@ class Batches:
                 await sleep_until_poll(started_at, EVENT_POLL_SECONDS)
 
     async def _page(
-        self, batch_id: str, state: RunState, *, limit: int, cursor: str | None
+        self, batch_id: str, state: RunState, *, limit: int, cursor: str | None, intermediate: bool
     ) -> tuple[Sequence[Run], str | None]:
         """List one page of a batch's runs in dispatch order.
 
@@ -333,6 +334,7 @@ class Batches:
             state: The state of the runs to list.
             limit: The page size.
             cursor: The cursor of the previous page, or `None` for the first page.
+            intermediate: Whether to include the links of a chain before its last.
 
         Returns:
             The runs and the next cursor, which is `None` on the last page.
@@ -345,9 +347,10 @@ class Batches:
             await self._guard.require("read", tenant=tenant)
         where = RunFilter(batch=batch_id, state=(state,))
         page = await self._store.runs.list(where, limit=limit, cursor=cursor, oldest_first=True)
-        runs = list(page)
+        runs = [run for run in page if intermediate or INTERMEDIATE_TAG not in run.tags]
         if page.cursor is None:
-            adopted = await self._store.runs.get_existing(await self._store.batches.list_adopted_runs(batch_id))
+            adopted_ids = await self._store.batches.list_adopted_runs(batch_id, intermediate=intermediate)
+            adopted = await self._store.runs.get_existing(adopted_ids)
             runs += [run for run in adopted if run.state is state]
         return [run for run in runs if await self._guard.may_read(run)], page.cursor
 

@@ -94,7 +94,11 @@ class RequestHandler:
                 return to_json(await self._dispatcher.batches.get(request["batch_id"]))
             case "page":
                 page, cursor = await self._dispatcher.batches._page(
-                    request["batch_id"], RunState(request["state"]), limit=request["limit"], cursor=request["cursor"]
+                    request["batch_id"],
+                    RunState(request["state"]),
+                    limit=request["limit"],
+                    cursor=request["cursor"],
+                    intermediate=request["intermediate"],
                 )
                 return {"runs": [to_json(run) for run in page], "cursor": cursor}
             case "get":

@@ -21,6 +21,9 @@ from actorjobs._support.validation import normalize_name, normalize_tenant
 BLOCKED_UNTIL = datetime(9999, 1, 1, tzinfo=UTC)
 """The `available_at` of a run that is blocked by its dependencies (see `After`)."""
 
+INTERMEDIATE_TAG = "actorjobs:intermediate"
+"""The tag of every link but the last of a chain in a batch. Its result is not the chain's."""
+
 RAW_VERSION = 0
 """The version of a published payload that was stored without being validated.
 

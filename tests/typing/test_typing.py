@@ -16,12 +16,14 @@ from pathlib import Path
 import pytest
 
 import actorjobs
+from tests.docs.blocks import blocks_of
 
 pytestmark = pytest.mark.long
 
 HERE = Path(__file__).parent
 ROOT = Path(actorjobs.__file__).parents[1]
-FILES = ("good", "bad", "good_runtime", "bad_runtime")
+FIXTURES = ("good", "bad", "good_runtime", "bad_runtime")
+FILES = (*FIXTURES, "fan_in")
 SUPPRESSION = re.compile(r"\s+# (?:type|pyright): ignore\[[^]]*\]")
 ERROR_MARKER = re.compile(r"# E$")
 
@@ -30,12 +32,15 @@ Errors = Mapping[str, dict[int, str]]
 
 @pytest.fixture(scope="module")
 def case(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a directory whose `case` package holds the unsuppressed fixtures."""
+    """Return a directory whose `case` package holds the unsuppressed fixtures and the guide's fan-in."""
     directory = tmp_path_factory.mktemp("typing")
     (directory / "case").mkdir()
-    for name in FILES:
+    for name in FIXTURES:
         text = (HERE / f"{name}.py").read_text()
         (directory / "case" / f"{name}.py").write_text(SUPPRESSION.sub("", text))
+    guide = (HERE.parents[1] / "docs/jobs/workflows.md").read_text(encoding="utf-8")
+    [fan_in] = (block.text for block in blocks_of(guide) if "ctx.batch.runs(" in block.text)
+    (directory / "case" / "fan_in.py").write_text(f"import actorjobs as aj\n\n{fan_in}")
     return directory
 
 

@@ -301,10 +301,12 @@ class PipeBatches:
         return from_json(BatchInfo, await self._requests.request("batch", batch_id=batch_id))
 
     async def _page(
-        self, batch_id: str, state: RunState, *, limit: int, cursor: str | None
+        self, batch_id: str, state: RunState, *, limit: int, cursor: str | None, intermediate: bool
     ) -> tuple[Sequence[Run], str | None]:
         page_size = min(limit, MAX_RUNS_PER_MESSAGE)
-        page = await self._requests.request("page", batch_id=batch_id, state=state, limit=page_size, cursor=cursor)
+        page = await self._requests.request(
+            "page", batch_id=batch_id, state=state, limit=page_size, cursor=cursor, intermediate=intermediate
+        )
         return [from_json(Run, run) for run in page["runs"]], page["cursor"]
 
     def _fill(self, name: str, **_options: object) -> NoReturn:

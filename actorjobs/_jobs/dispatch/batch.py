@@ -32,7 +32,7 @@ from actorjobs._jobs.dispatch.routing import (
     with_step_keys,
 )
 from actorjobs._jobs.options.spec import EnvelopeOptions
-from actorjobs._model.run import Accepted, BatchInfo, Envelope, Run, RunState
+from actorjobs._model.run import INTERMEDIATE_TAG, Accepted, BatchInfo, Envelope, Run, RunState
 from actorjobs._support.validation import check_choice
 from actorjobs.errors import InvalidOption
 
@@ -64,7 +64,7 @@ class BatchClient(Protocol):
     async def get(self, batch_id: str) -> BatchInfo: ...
 
     async def _page(
-        self, batch_id: str, state: RunState, *, limit: int, cursor: str | None
+        self, batch_id: str, state: RunState, *, limit: int, cursor: str | None, intermediate: bool
     ) -> tuple[Sequence[Run], str | None]:
         """Return a page of the batch's runs and the cursor for the next page."""
         ...
@@ -189,8 +189,7 @@ class Batch:
             InvalidOption: An option is invalid. Batches do not support `tx`.
         """
         if _is_chain(job):
-            links = [self._adopt(envelope) for envelope in job._envelopes]
-            return job._build_handle(await self._accept_many(links), self._dispatcher)
+            return job._build_handle(await self._accept_many(self._adopt_chain(job)), self._dispatcher)
         request = self._request(job, *args, **kwargs)
         if not self._is_resumed:
             return await request.send(self._dispatcher)
@@ -200,7 +199,7 @@ class Batch:
     def dispatch_sync(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
         """Add a run or a chain from a `def` handler or another thread. See `dispatch`."""
         if _is_chain(job):
-            matches = self._match_sync([self._adopt(envelope) for envelope in job._envelopes])
+            matches = self._match_sync(self._adopt_chain(job))
             new = [match for match in matches if isinstance(match, Envelope)]
             dispatcher = find_dispatcher(job._envelopes[0].job)
             results = _merge(matches, dispatcher._accept_many_sync(new, None) if new else ())
@@ -229,6 +228,11 @@ class Batch:
         handler = running_handler.get()
         added_by = None if handler is None else (handler.run_id, handler.attempt)
         return envelope.model_copy(update={"batch": self.id, "tenant": tenant, "added_by": added_by})
+
+    def _adopt_chain(self, chain: Chain[Any]) -> list[Envelope]:
+        # The store forgets a dependency once it is met, so the earlier links need a tag.
+        *earlier, last = map(self._adopt, chain._envelopes)
+        return [*(link.model_copy(update={"tags": (*link.tags, INTERMEDIATE_TAG)}) for link in earlier), last]
 
     async def dispatch_many(self, envelopes: Sequence[Envelope]) -> list[RunHandle[Any]]:
         """Add several runs to the batch atomically.
@@ -304,7 +308,8 @@ class Batch:
 
         Args:
             state: Yield only runs in this state. By default, all runs are yielded,
-                grouped by state.
+                grouped by state. `"succeeded"` yields only the last link of each chain,
+                whose result is the chain's result. Otherwise, every link is yielded.
 
         Yields:
             Each run, including its result.
@@ -316,14 +321,19 @@ class Batch:
 
         Example:
             ```python
+            assert ctx.batch is not None
             total = sum([run.result async for run in ctx.batch.runs("succeeded")])
             ```
         """
-        for run_state in RunState if state is None else (RunState(check_choice(state, "state", RunState)),):
+        states = list(RunState) if state is None else [RunState(check_choice(state, "state", RunState))]
+        intermediate = states != [RunState.SUCCEEDED]
+        for run_state in states:
             cursor = None
             is_first = True
             while is_first or cursor is not None:
-                page, cursor = await self._dispatcher.batches._page(self.id, run_state, limit=PAGE_SIZE, cursor=cursor)
+                page, cursor = await self._dispatcher.batches._page(
+                    self.id, run_state, limit=PAGE_SIZE, cursor=cursor, intermediate=intermediate
+                )
                 is_first = False
                 for run in page:
                     check_result_stored(run)

@@ -317,9 +317,14 @@ class BatchStore(Repository):
         return row.id if row is not None and row.state in REOPENABLE else None
 
     @reads
-    def list_adopted_runs(self, connection: Connection, batch_id: str) -> Sequence[str]:
-        """Return the IDs of the runs that existed before they were added to a batch."""
+    def list_adopted_runs(self, connection: Connection, batch_id: str, *, intermediate: bool = True) -> Sequence[str]:
+        """Return the IDs of the runs that existed before they were added to a batch.
+
+        `intermediate` includes the runs that stand for a chain link before the last.
+        """
         query = select(dependencies.c.depends_on_id).where(dependencies.c.dependent_id == batch_id)
+        if not intermediate:
+            query = query.where(dependencies.c.input_fields.is_(None))
         return connection.scalars(query).all()
 
     @reads

@@ -11,11 +11,11 @@ import orjson
 from sqlalchemy import Connection, insert, select
 
 from actorjobs._jobs.options.unique import unique_digest
-from actorjobs._model.run import BLOCKED_UNTIL, Accepted, Envelope, is_run_id, parse_batch_id
+from actorjobs._model.run import BLOCKED_UNTIL, INTERMEDIATE_TAG, Accepted, Envelope, is_run_id, parse_batch_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.batches import check_batches_open
 from actorjobs._store.dependencies.graph import Upstream, find_dependents
-from actorjobs._store.dependencies.successors import add_to_batches, find_current_holders
+from actorjobs._store.dependencies.successors import Adoption, add_to_batches, find_current_holders
 from actorjobs._store.schema.bulk import fetch_among, insert_rows
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import batches, dependencies, runs
@@ -247,7 +247,10 @@ def record_dependencies(
             for (depends_on_id, run_id), fields in input_fields.items()
         ]
         insert_rows(connection, insert(dependencies), rows)
-    if adopted := [
-        (envelope.batch, result.run_id) for envelope, result in accepted if envelope.batch and result.existing
-    ]:
-        add_to_batches(context, connection, adopted)
+    adoptions = [
+        Adoption(envelope.batch, result.run_id, INTERMEDIATE_TAG in envelope.tags)
+        for envelope, result in accepted
+        if envelope.batch and result.existing
+    ]
+    if adoptions:
+        add_to_batches(context, connection, adoptions)

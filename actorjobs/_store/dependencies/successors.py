@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, case, select
 
@@ -31,9 +31,9 @@ from actorjobs._store.schema.bulk import (
     update_runs,
 )
 from actorjobs._store.schema.tables import OrderRank, dependencies, messages, runs, schedules
-from actorjobs._store.sql.rows import Row, read_json_column
+from actorjobs._store.sql.rows import Row, inherit_intermediate_tag, is_intermediate, read_json_column
 
-KEY_COLUMNS = ("id", "state", "replay_of", "replayed_as", "batch", "finished_at", "order_rank")
+KEY_COLUMNS = ("id", "state", "replay_of", "replayed_as", "batch", "finished_at", "order_rank", "tags")
 _KEYS = select(*runs.c[*KEY_COLUMNS, "available_at", "unique_digest", "uniqueness_config"])
 
 _newer = runs.alias("newer_runs")
@@ -44,6 +44,15 @@ _CANCELED_DEPENDENTS = (
     .where(_newer.c.id.is_(None))
     .order_by("depth")
 )
+
+
+class Adoption(NamedTuple):
+    """An existing run that does the work of a batch's member."""
+
+    batch: str
+    run_id: str
+    is_intermediate: bool
+    """Whether the member is a chain link before the last. The run's own tags describe another dispatch."""
 
 
 def is_superseded(row: Row) -> bool:
@@ -207,11 +216,15 @@ def transfer_relations(context: StoreContext, connection: Connection, successors
     if failed := [old for old, _ in successors if old["state"] in REOPENABLE]:
         reopen_batches(connection, failed)
         restore_dependents(connection, failed, context.now(connection))
-    without_batch = select(runs.c.id).where(runs.c.batch.is_(None))
+    without_batch = select(runs.c.id, runs.c.tags).where(runs.c.batch.is_(None))
     free = context.fetch_by_id(connection, without_batch, (new for old, new in successors if old["batch"]), lock=True)
     # A run can be in only one batch, so `substitute` makes the batches of the other runs adopt it.
     joined = {new_id: old for old, new_id in reversed(successors) if old["batch"] and new_id in free}
-    update_runs(connection, {new_id: {"batch": old["batch"]} for new_id, old in joined.items()})
+    memberships = {
+        new_id: {"batch": old["batch"], "tags": inherit_intermediate_tag(free[new_id], old)}
+        for new_id, old in joined.items()
+    }
+    update_runs(connection, memberships)
     remaining = [({**old, "batch": None} if joined.get(new_id) is old else old, new_id) for old, new_id in successors]
     substitute(context, connection, remaining)
 
@@ -226,7 +239,8 @@ def substitute(context: StoreContext, connection: Connection, successors: Sequen
     new_ids = {old["id"]: new_id for old, new_id in successors}
     cleared = {"error_group": None, "batch": None}
     update_runs(connection, {old_id: {"replayed_as": new_id, **cleared} for old_id, new_id in new_ids.items()})
-    add_to_batches(context, connection, [(old["batch"], new_id) for old, new_id in successors if old["batch"]])
+    adoptions = [Adoption(old["batch"], new_id, is_intermediate(old)) for old, new_id in successors if old["batch"]]
+    add_to_batches(context, connection, adoptions)
     dependents = find_dependents(connection, {*new_ids, *new_ids.values()})
     inheriting = (new_id for old_id, new_id in new_ids.items() if dependents[old_id])
     for new_id, row in context.fetch_by_id(connection, _KEYS, inheriting).items():
@@ -242,18 +256,23 @@ def substitute(context: StoreContext, connection: Connection, successors: Sequen
     replace_values(connection, dependencies.c.depends_on_id, new_ids)
 
 
-def add_to_batches(context: StoreContext, connection: Connection, members: Sequence[tuple[str, str]]) -> None:
-    """Make batches depend on existing runs, given as pairs of a batch and a run ID.
+def add_to_batches(context: StoreContext, connection: Connection, adoptions: Sequence[Adoption]) -> None:
+    """Make batches depend on existing runs.
 
     A run is skipped if it is already in the batch or depends on the batch.
     """
-    stored = context.fetch_by_id(connection, _KEYS, (run_id for _, run_id in members))
-    pairs = dict.fromkeys((parse_batch_id(batch), run_id) for batch, run_id in members if run_id in stored)
+    stored = context.fetch_by_id(connection, _KEYS, (adoption.run_id for adoption in adoptions))
+    pairs = {
+        (parse_batch_id(adoption.batch), adoption.run_id): adoption
+        for adoption in adoptions
+        if adoption.run_id in stored
+    }
     outside = [(batch_id, run_id) for batch_id, run_id in pairs if stored[run_id]["batch"] != batch_id]
     upstream = Upstream(connection, (run_id for _, run_id in outside))
     rows: list[Row] = []
     for batch_id, run_id in outside:
         if batch_id not in upstream.walk([run_id]):
             upstream.add(batch_id, run_id)
-            rows.append({"depends_on_id": run_id, "dependent_id": batch_id, "input_fields": None})
+            input_fields = "[]" if pairs[batch_id, run_id].is_intermediate else None
+            rows.append({"depends_on_id": run_id, "dependent_id": batch_id, "input_fields": input_fields})
     insert_rows(connection, context.dialect.insert_or_ignore(dependencies), rows)

@@ -42,7 +42,7 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.search.history import fetch_manual_retries
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, digest_at, envelope_to_row
-from actorjobs._store.sql.rows import Row, row_to_envelope
+from actorjobs._store.sql.rows import Row, inherit_intermediate_tag, row_to_envelope
 from actorjobs._store.versions.keys import fetch_holders
 from actorjobs.errors import PayloadInvalid
 
@@ -73,7 +73,7 @@ def is_unique_while_queued(envelope: Envelope) -> bool:
 
 def lock_duplicates(context: StoreContext, connection: Connection, new: Mapping[K, NewRun]) -> dict[K, Row]:
     """Lock and return the runs that hold the unique keys of new runs, for `replace`."""
-    columns = ("attempt", "seq", "payload", "traceparent", "first_inserted_at", *OVERDUE_COLUMNS)
+    columns = ("attempt", "seq", "payload", "traceparent", "first_inserted_at", "tags", *OVERDUE_COLUMNS)
     return fetch_holders(context, connection, "unique_digest", new, columns, lock=True, latest=True)
 
 
@@ -159,6 +159,7 @@ def _build_replacement(duplicate: Row, new: NewRun, now: datetime) -> dict[str, 
         name: value for name, value in add_timestamps(new, now, lambda at: at).items() if name not in PRESERVED_COLUMNS
     }
     content |= dict.fromkeys(("result", "progress", "progress_at", "checkpoint", "cancel_requested_at", "reason"))
+    content["tags"] = inherit_intermediate_tag(content, duplicate)
     first_inserted_at = duplicate["first_inserted_at"] or duplicate["inserted_at"]
     if max_wait is not None and not new[0].after:
         content["available_at"] = min(

@@ -458,7 +458,8 @@ dependencies = Table(
 """The dependencies of runs and batches.
 
 A run can depend on runs and batches, and its rows remain until the run is unblocked. A
-batch needs no rows for its own members, only for existing runs that were added to it.
+batch needs no rows for its own members, only for existing runs that were added to it. Such
+a row has `input_fields` if the run's result is only the input of a later chain link.
 """
 
 batches = Table(

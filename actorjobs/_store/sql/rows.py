@@ -28,7 +28,17 @@ from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.journal import Entry, MessageState, StepKind, StepState
 from actorjobs._model.lifecycle import TERMINAL
-from actorjobs._model.run import Attempt, BatchState, Envelope, ErrorInfo, Outcome, Run, RunState, parse_trace_id
+from actorjobs._model.run import (
+    INTERMEDIATE_TAG,
+    Attempt,
+    BatchState,
+    Envelope,
+    ErrorInfo,
+    Outcome,
+    Run,
+    RunState,
+    parse_trace_id,
+)
 from actorjobs._store.records import RunSummary, WorkerMetadata
 from actorjobs._store.schema.columns import (
     EARLIEST,
@@ -400,6 +410,19 @@ def follow_links(rows: Mapping[str, Row], run: Row | None, link: str) -> dict[st
         found[run["id"]] = run
         run = rows.get(run[link])
     return found
+
+
+def is_intermediate(row: Row) -> bool:
+    """Return `True` if the run is a chain link in a batch, but not the last link."""
+    return INTERMEDIATE_TAG in (read_json_column(row, "tags", list, []) or ())
+
+
+def inherit_intermediate_tag(row: Row, predecessor: Row) -> str | None:
+    """Return the `tags` column of a run that takes the place of another run in its batch."""
+    tags = [tag for tag in read_json_column(row, "tags", list, []) or () if tag != INTERMEDIATE_TAG]
+    if is_intermediate(predecessor):
+        tags.append(INTERMEDIATE_TAG)
+    return orjson.dumps(tags).decode() if tags else None
 
 
 def from_json(text: str | None) -> Any:
