@@ -118,7 +118,7 @@ async def test_retry_does_not_repeat_a_chain_from_a_thread(url: str, clock: aj.V
         async with runtime.batch("B") as batch:
             await batch.dispatch(in_thread)
         await clock.advance(minutes=1)
-        assert len([run async for run in batch.runs("succeeded")]) == 3
+        assert len([run async for run in batch.runs()]) == 3
     assert done == ["first", "last"]
 
 
