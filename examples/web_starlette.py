@@ -18,7 +18,7 @@ from starlette.responses import JSONResponse
 from starlette.routing import Route
 
 import actorjobs as aj
-from actorjobs.integrations.starlette import TenantMiddleware, TraceMiddleware, lifespan
+from actorjobs.integrations.starlette import TenantMiddleware, TraceMiddleware
 from actorjobs.telemetry.setup import configure
 
 
@@ -66,7 +66,8 @@ runtime = aj.Runtime(jobs=[confirm])
 @asynccontextmanager
 async def app_lifespan(app: Starlette) -> AsyncGenerator[None]:
     """Configure OpenTelemetry from `OTEL_*` variables for the runtime's lifetime."""
-    async with configure(service_name="orders-web"), lifespan(runtime, embed=True)(app):
+    # The runtime comes last, so that handlers run only while everything before it is open.
+    async with configure(service_name="orders-web"), runtime.when_reachable(embed=True):
         yield  # Without embed=True, the app only dispatches and needs separate workers.
 
 

@@ -23,33 +23,57 @@ _Action = Callable[[], Awaitable[object]]
 
 
 class RetryingOpener:
-    """The implementation of `Runtime.when_reachable`."""
+    """The implementation of `Runtime.when_reachable` and `embed_worker`.
+
+    The runtime is closed between attempts, so every retry gets a new session.
+    """
 
     def __init__(self) -> None:
         self.error: ActorJobsError | None = None
         """The error that is keeping the runtime from opening."""
+        self._retry_task: asyncio.Task[None] | None = None
 
     @asynccontextmanager
     async def open(self, runtime: Dispatcher, open_runtime: _Action, close_runtime: _Action) -> AsyncGenerator[None]:
         """Enter the block after the first attempt, and retry in the background if it failed."""
-        retry_task: asyncio.Task[None] | None = None
+        await self._attempt(runtime, open_runtime, close_runtime)
+        try:
+            yield
+        finally:
+            await self.stop_retrying()
+            self.error = None
+            await close_runtime()
+            close_dispatcher(runtime)
+
+    async def switch_to(self, runtime: Dispatcher, open_runtime: _Action, close_runtime: _Action) -> None:
+        """Continue with another action, inside the block of `open`.
+
+        During an outage, this returns without an attempt. The retries run in a copy of
+        the caller's context.
+        """
+        await self.stop_retrying()
+        if self.error is None:
+            await self._attempt(runtime, open_runtime, close_runtime)
+        else:
+            self._start_retrying(runtime, open_runtime, close_runtime)
+
+    async def stop_retrying(self) -> None:
+        task = self._retry_task
+        self._retry_task = None
+        if task is not None:
+            task.cancel()
+            with CancelScope(shield=True):
+                await asyncio.wait({task})
+
+    async def _attempt(self, runtime: Dispatcher, open_runtime: _Action, close_runtime: _Action) -> None:
         try:
             await open_runtime()
         except StorePermissionDenied:
             raise
         except (StoreUnavailable, BrokerUrlUnavailable) as error:
-            self._record_error(runtime, error)
-            retry_task = start_task(self._retry(runtime, open_runtime), name="actorjobs opening")
-        try:
-            yield
-        finally:
-            if retry_task is not None:
-                retry_task.cancel()
-                with CancelScope(shield=True):
-                    await asyncio.wait({retry_task})
-                self.error = None
-                close_dispatcher(runtime)
             await close_runtime()
+            self._record_error(runtime, error)
+            self._start_retrying(runtime, open_runtime, close_runtime)
 
     def _record_error(self, runtime: Dispatcher, error: ActorJobsError) -> None:
         if type(error) is not type(self.error):
@@ -57,12 +81,16 @@ class RetryingOpener:
         self.error = error
         open_dispatcher(runtime)
 
-    async def _retry(self, runtime: Dispatcher, open_runtime: _Action) -> None:
+    def _start_retrying(self, runtime: Dispatcher, open_runtime: _Action, close_runtime: _Action) -> None:
+        self._retry_task = start_task(self._retry(runtime, open_runtime, close_runtime), name="actorjobs opening")
+
+    async def _retry(self, runtime: Dispatcher, open_runtime: _Action, close_runtime: _Action) -> None:
         while True:
             await asyncio.sleep(RECONNECT_SECONDS)
             try:
                 await open_runtime()
             except Exception as error:
+                await close_runtime()
                 # `SchemaOutdated` is retried too, because a migration may be under way.
                 if isinstance(error, ActorJobsError) and not isinstance(error, UnsupportedTopology):
                     self._record_error(runtime, error)

@@ -320,14 +320,17 @@ class Runtime(DispatchMixin, Dispatcher):
         queues = self._registry.served(only)
         await close_orphaned_runtimes(self)
         session = await self._connect()
-        self._registry.close()
         try:
-            await session.start_worker(
-                queues=queues, startup_errors=self.startup_errors, exit_when_stuck=worker_process
-            )
+            await self._start_worker(session, queues, worker_process=worker_process)
         except BaseException:
             await self.close()
             raise
+
+    async def _start_worker(
+        self, session: RuntimeSession, queues: Mapping[str, Queue], *, worker_process: bool
+    ) -> None:
+        self._registry.close()
+        await session.start_worker(queues=queues, startup_errors=self.startup_errors, exit_when_stuck=worker_process)
 
     async def close(self) -> None:
         """Shut down gracefully and disconnect.
@@ -417,8 +420,9 @@ class Runtime(DispatchMixin, Dispatcher):
         is open.
 
         Args:
-            embed: Whether to also start the actor pools. By default, the runtime opens
-                as a client.
+            embed: Whether to also start the actor pools. Handlers then run from before
+                the block until after it, so open their resources outside the block. By
+                default, the runtime opens as a client.
 
         Yields:
             This runtime, which may not be open yet. See `is_open`.
@@ -435,6 +439,27 @@ class Runtime(DispatchMixin, Dispatcher):
         connect: Callable[[], Awaitable[Any]] = self.open if embed else self._connect
         async with self._opener.open(self, connect, self.close):
             yield self
+
+    @asynccontextmanager
+    async def _embed_worker(self) -> AsyncGenerator[None]:
+        if self._options.has_harness:  # The harness has its own worker.
+            yield
+            return
+        forbid_runtime_in_child(pools=True)
+        preload(*WORKER_MODULES)
+
+        async def start() -> None:
+            session = self._opened or await self._connect()
+            await self._start_worker(session, self._registry.queues, worker_process=False)
+
+        try:
+            await self._opener.switch_to(self, start, self.close)
+            yield
+        finally:
+            with CancelScope(shield=True):
+                await self._opener.stop_retrying()
+                if self._opened is not None:
+                    await self._opened.stop_worker()
 
     async def _connect(self) -> RuntimeSession:
         await load_urls(self._get_overrides())
@@ -964,6 +989,15 @@ class Runtime(DispatchMixin, Dispatcher):
         return await perform_inline(
             self._registry.jobs[envelope.job], envelope, dispatcher=self, app=app, middleware=middleware
         )
+
+
+def embed_worker(runtime: Runtime) -> AbstractAsyncContextManager[None]:
+    """Run a worker for part of a `when_reachable()` block, and leave the client open.
+
+    During an outage, the worker starts once the store is available. Either way, handlers
+    inherit the context variables of the code that enters this block.
+    """
+    return runtime._embed_worker()  # pyright: ignore[reportPrivateUsage]
 
 
 def get_admin(runtime: Runtime) -> AdminApi:

@@ -214,6 +214,8 @@ class RuntimeSession(Client):
         self._registry = options.registry
         self._dispatcher = dispatcher
         self._closing = AsyncExitStack()
+        self._stopping_worker = AsyncExitStack()
+        self._worker_error: Exception | None = None
         self.app: Any = None
         """The value of the application's context manager, or `None` without one."""
         self.worker: Worker | None = None
@@ -342,7 +344,8 @@ class RuntimeSession(Client):
     ) -> None:
         """Enter the application's context and start the pools.
 
-        Jobs and schedules listed in `startup_errors` are skipped.
+        Jobs and schedules listed in `startup_errors` are skipped. A session can start a
+        worker only once. Even if this method fails, call `stop_worker` or `close`.
         """
         from actorjobs._runtime.external.recorder import JobRecorder
         from actorjobs._worker.factory import WorkerOptions, build_worker, build_worker_metadata
@@ -350,6 +353,7 @@ class RuntimeSession(Client):
         from actorjobs._worker.scheduler import Scheduler
 
         services = self.services
+        stopping = self._stopping_worker
         await self._register_jobs(worker=True)
         await self.store.workers.save_scripts()
         if self._metering is not None:
@@ -363,8 +367,8 @@ class RuntimeSession(Client):
                 actors[name] = partial(isolated_runner.pool.new_actor, queue.actor or Actor, queue.process)
         if self._options.app is not None:
             context = AppContext(self._options.app)
+            stopping.push_async_callback(context.stop)
             await context.start()
-            self._closing.push_async_callback(context.stop)
             self.app = context.value
         executor = self._new_executor(isolated_runner)
         services.events.subscribe(_LocalCancelSubscriber(executor))
@@ -399,12 +403,13 @@ class RuntimeSession(Client):
         self.idle = IdleCheck(
             self.worker, writer=self._writer, resolver=self._resolver, expects_io=self._options.has_harness
         )
-        self._closing.push_async_callback(self.counts.close)
-        self._closing.push_async_callback(self.worker.stop, grace=self.settings.grace, force_stop=self.force_stop)
+        stopping.push_async_callback(self.counts.close)
+        stopping.push_async_callback(self.worker.stop, grace=self.settings.grace, force_stop=self.force_stop)
         await self.worker.start()
+        stopping.callback(_check_pools, self.worker)
         if isinstance(services.clock, VirtualClock):
             services.events.subscribe(_VirtualClockSubscriber(services.clock, self.idle))
-            self._closing.callback(services.clock._add_settle_hook(self.idle.wait))  # pyright: ignore[reportPrivateUsage]
+            stopping.callback(services.clock._add_settle_hook(self.idle.wait))  # pyright: ignore[reportPrivateUsage]
 
     def _new_isolated_runner(self, queues: Mapping[str, Queue]) -> ChildProcessRunner | None:
         from actorjobs._isolation.bootstrap import build_child_setup, check_resource_limits
@@ -429,7 +434,7 @@ class RuntimeSession(Client):
         from actorjobs._isolation.parent.runner import ChildProcessRunner
 
         pool = ProcessPool(self.services, setup=setup, dispatcher=self._dispatcher)
-        self._closing.push_async_callback(pool.close)
+        self._stopping_worker.push_async_callback(pool.close)
         return ChildProcessRunner(self.services, pool)
 
     def _new_executor(self, isolated_runner: ChildProcessRunner | None) -> Executor:
@@ -461,16 +466,34 @@ class RuntimeSession(Client):
             errors["outcomes"] = f"Cannot write attempt outcomes, keeping them in memory: {self._writer.last_error}"
         return errors
 
+    async def stop_worker(self) -> None:
+        """Drain the worker, exit the application's context, and stop the child processes.
+
+        The session can still dispatch afterward. An error is raised later, by `close`, so
+        that it cannot skip the application's shutdown code in between.
+        """
+        try:
+            await self._stopping_worker.aclose()
+        except Exception as error:
+            self._worker_error = error
+
     async def close(self) -> None:
         """Shut down gracefully, release unfinished runs, and disconnect.
 
         Raises:
             PoolsFailing: The actors of a queue were still failing to start.
         """
-        failing = {} if self.worker is None else self.worker.status.failing_queues
-        await self._closing.aclose()
-        if failing:
-            raise PoolsFailing("; ".join(f"Queue {queue}: {reason}" for queue, reason in failing.items()))
+        async with self._closing:
+            await self.stop_worker()
+        if self._worker_error is not None:
+            raise self._worker_error
+
+
+def _check_pools(worker: Worker) -> None:
+    """Raise `PoolsFailing` if the actors of a queue keep failing to start."""
+    failing = worker.status.failing_queues
+    if failing:
+        raise PoolsFailing("; ".join(f"Queue {queue}: {reason}" for queue, reason in failing.items()))
 
 
 def _find_blocking_run(executor: Executor, variables: Context | None, task_name: str | None) -> tuple[str, str] | None:

@@ -41,6 +41,8 @@ def cleanup_ctx(
     Args:
         runtime: The runtime to open, or a `Producer`.
         embed: Whether to also run a worker in the web process. This requires a runtime.
+            Append the result after the cleanup contexts whose resources handlers use,
+            because aiohttp starts them in order and stops them in reverse.
 
     Returns:
         A function to append to `app.cleanup_ctx`.

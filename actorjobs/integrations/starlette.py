@@ -14,7 +14,7 @@ Example:
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import Any, TypeAlias, TypeVar, overload
 
 try:
@@ -28,7 +28,7 @@ except ModuleNotFoundError as missing:
 
 from actorjobs._jobs.dispatch.routing import tenant
 from actorjobs._runtime.external.producer import Producer
-from actorjobs._runtime.runtime import Runtime
+from actorjobs._runtime.runtime import Runtime, embed_worker
 from actorjobs._support.validation import with_usage
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations._tenants import RESOLVE_USAGE, Resolve, check_resolver, resolve_tenant
@@ -50,13 +50,15 @@ def lifespan(runtime: Runtime | Producer, app_lifespan: Lifespan[A], *, embed: b
 def lifespan(runtime: Runtime | Producer, app_lifespan: Lifespan[A] | None = None, *, embed: bool = False) -> Opened[A]:
     """Create a lifespan that keeps the runtime open while the application runs.
 
-    On shutdown, the server waits until running handlers finish or their runs are
-    released.
+    The runtime opens, `app_lifespan` starts, and then the embedded worker starts, if
+    any. They stop in reverse order. On shutdown, the server waits until running
+    handlers finish or their runs are released.
 
     Args:
         runtime: The runtime to open, or a `Producer`.
-        app_lifespan: The application's lifespan, if any. It starts after the runtime opens and
-            ends before the runtime closes.
+        app_lifespan: The application's lifespan, if any. It can dispatch runs, but must
+            not wait for the embedded worker to perform them. That worker's handlers see
+            the context variables that the lifespan sets.
         embed: Whether to also run a worker in the web process. This requires a runtime.
 
     Returns:
@@ -65,12 +67,17 @@ def lifespan(runtime: Runtime | Producer, app_lifespan: Lifespan[A] | None = Non
 
     @asynccontextmanager
     async def open_runtime(app: A) -> AsyncGenerator[Mapping[str, Any]]:
-        async with runtime.when_reachable(embed=embed):
-            if app_lifespan is None:
-                yield {}
-                return
-            async with app_lifespan(app) as state:
-                yield state or {}
+        async with AsyncExitStack() as stack:
+            if isinstance(runtime, Producer):
+                await stack.enter_async_context(runtime.when_reachable(embed=embed))  # This rejects `embed=True`.
+            else:
+                await stack.enter_async_context(runtime.when_reachable())
+            state = None
+            if app_lifespan is not None:
+                state = await stack.enter_async_context(app_lifespan(app))
+            if embed and not isinstance(runtime, Producer):
+                await stack.enter_async_context(embed_worker(runtime))
+            yield state or {}
 
     return open_runtime
 

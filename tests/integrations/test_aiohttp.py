@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 
 import pytest
 from aiohttp import web
@@ -12,6 +13,7 @@ import actorjobs as aj
 from actorjobs.integrations.aiohttp import cleanup_ctx, tenant_middleware, trace_middleware
 from tests.conftest import MakeRuntime
 from tests.integrations.test_asgi import TRACE, TRACEPARENT, echo, envelopes
+from tests.integrations.test_lifespan import Host, database
 
 
 async def in_task(request: web.Request) -> web.Response:
@@ -64,3 +66,24 @@ async def test_embedded_runtime_performs_dispatched_runs(make_runtime: MakeRunti
         id = await (await http.get("/thread", headers={"traceparent": TRACEPARENT})).json()
         run = await runtime.runs.wait(id, timeout=60)
         assert (run.result, run.trace_id) == ("from a thread", TRACE)
+
+
+async def test_embedded_worker_runs_inside_the_earlier_cleanup_contexts(make_runtime: MakeRuntime) -> None:
+    host = Host(make_runtime)
+
+    async def resources(app: web.Application) -> AsyncIterator[None]:
+        token = database.set("connected")
+        host.events.append("app started")
+        yield
+        host.events.append("app stopping")
+        database.reset(token)
+
+    async def dispatch(app: web.Application) -> None:
+        await host.linger.dispatch()
+
+    app = web.Application()
+    app.cleanup_ctx.extend([resources, cleanup_ctx(host.runtime, embed=True)])
+    app.on_startup.append(dispatch)
+    async with TestServer(app):
+        await host.handler_started.wait()
+    assert host.events == Host.ORDER

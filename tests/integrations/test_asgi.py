@@ -197,7 +197,8 @@ async def test_app_lifespan_is_nested_in_the_runtime_lifespan(make_runtime: Make
 
     @asynccontextmanager
     async def app_lifespan(app: Starlette) -> AsyncGenerator[dict[str, str]]:
-        order.append(await (await echo.dispatch("at the start")).result(timeout=60))
+        assert runtime.is_open
+        order.append("entered")
         yield {"greeting": "hello"}
         assert runtime.is_open
         order.append("left")
@@ -210,7 +211,7 @@ async def test_app_lifespan_is_nested_in_the_runtime_lifespan(make_runtime: Make
         scope = {"type": "http", "method": "GET", "path": "/", "query_string": b"", "headers": [], "state": state}
         body = await call_app(app, scope)
         assert json.loads(body) == "hello"
-    assert order == ["at the start", "left"]
+    assert order == ["entered", "left"]
     assert not runtime.is_open
 
 
