@@ -462,7 +462,8 @@ class Runs:
         """Dispatch a copy of a run as a new run.
 
         The new run has its own ID, attempts and history, and its `replay_of` refers to
-        the original. The idempotency key is not copied. To continue the original run
+        the original. It keeps the original's `meta`, and dispatch middleware does not
+        run again. The idempotency key is not copied. To continue the original run
         instead, use `retry`.
 
         The handler sees the same `ctx.idempotency_key` as in the original run, unless
@@ -538,7 +539,8 @@ class Runs:
         envelope = with_inherited_trace(original.model_copy(update=changes), new_traceparent(original.trace_id))
         if self._guard.is_enabled:
             await self._guard.require_on("replay", await self._store.runs.get(run_id), envelope)
-        new_id = (await self._pipeline.accept(envelope, is_replay=True)).run_id
+        # Dispatch middleware has already seen this envelope, and would now record the operator's context in it.
+        new_id = (await self._pipeline.accept(envelope, is_replay=True, middleware=())).run_id
         target = f"run {run_id} of {original.job}, as run {new_id}" + ("" if payload is None else " with a new payload")
         await self._audit.record_done("replay", target, runs=1, reason=reason, tenant=original.tenant)
         return self.handle(new_id, original.job)

@@ -208,7 +208,9 @@ class Schedules:
         name = check_string(name, "name")
         envelope = await self._store.schedules.envelope(name)
         meta = {**envelope.meta, **schedule_meta(name, self._services.clock.now())}
-        accepted = await self._pipeline.accept(envelope.model_copy(update={"meta": meta}))
+        accepted = await self._pipeline.accept(
+            envelope.model_copy(update={"meta": meta}), middleware=()
+        )  # Like a tick.
         await self._audit.record_done(
             "run now", f"schedule {name}, as run {accepted.run_id}", runs=1, tenant=envelope.tenant
         )
