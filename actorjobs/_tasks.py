@@ -220,11 +220,17 @@ class Background:
 
     The task is restarted if the work fails or if other code cancels the task, but not
     if the work returns. `start` and `stop` are idempotent.
+
+    The task runs in a copy of `context`. The default is an empty context, because the
+    task outlives the code that starts it.
     """
 
-    def __init__(self, *, name: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def __init__(
+        self, *, name: str, work: Callable[[], Coroutine[Any, Any, None]], context: Context | None = None
+    ) -> None:
         self.name = name
         self._work = work
+        self._context = context or Context()
         self._task: asyncio.Task[None] | None = None
         self._restart_timer: asyncio.TimerHandle | None = None
         """The timer that restarts the task after a failure."""
@@ -251,8 +257,7 @@ class Background:
         self._should_run = True
         if not self.is_running:
             self._started_at = time.monotonic()
-            # Use an empty context, because the task outlives the code that starts it.
-            self._task = start_task(self._work(), name=self.name, context=Context())
+            self._task = start_task(self._work(), name=self.name, context=self._context.copy())
             self._task.add_done_callback(self._on_task_done)
 
     def retire(self) -> None:

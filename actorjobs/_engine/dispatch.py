@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -14,16 +13,19 @@ from actorjobs._engine.services import Services
 from actorjobs._jobs.dispatch.envelopes import Envelopes, map_envelopes, shared_views
 from actorjobs._jobs.dispatch.routing import inherited_fields, warn_if_tenant_expired
 from actorjobs._jobs.envelope_validation import check_dependents, check_due_time, check_payload_size, validate_envelope
-from actorjobs._jobs.middleware import DispatchMiddleware, wrap_in_middleware
+from actorjobs._jobs.middleware import (
+    AcceptAll,
+    DispatchMiddleware,
+    MiddlewareBarrier,
+    has_applied_middleware,
+    wrap_in_middleware,
+)
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.retry import Exponential
 from actorjobs._model.run import Accepted, Envelope, has_exclusive_key, new_traceparent, with_inherited_trace
 from actorjobs._model.transaction import Transaction, resolve_transaction
-from actorjobs._tasks import start_task
 from actorjobs.errors import ActorJobsError, InvalidOption, StorePermissionDenied, StoreUnavailable
 from actorjobs.telemetry._metrics.runs import RunMetrics
-
-AcceptAll = Callable[[Sequence[Envelope]], Awaitable[Sequence[Accepted]]]
 
 DISPATCH_BACKOFF = Exponential(0.1, cap=1)
 
@@ -72,9 +74,12 @@ class DispatchPipeline:
         self._wait = wait
         self._authorize = authorize
         self._services = services
-        self._middleware = services.hooks.dispatch_middleware
         self._writer = writer
         self._metrics = metrics
+
+    @property
+    def _middleware(self) -> Sequence[DispatchMiddleware]:
+        return () if has_applied_middleware.get() else self._services.hooks.dispatch_middleware
 
     async def accept(
         self,
@@ -149,7 +154,7 @@ class DispatchPipeline:
         envelopes = list(envelopes)
         accept_all = partial(self._accept_all, commit=commit)
         if self._middleware and envelopes:
-            return await _MiddlewareBarrier(self._middleware).accept(envelopes, accept_all)
+            return await MiddlewareBarrier(self._middleware).accept(envelopes, accept_all)
         return await accept_all(envelopes)
 
     async def _accept_all(self, envelopes: Sequence[Envelope], *, commit: AcceptAll) -> Sequence[Accepted]:
@@ -299,58 +304,3 @@ def annotate_uncertain_dispatch(error: StoreUnavailable) -> StoreUnavailable:
     annotated = type(error)(f"{str(error).removesuffix('.')}. {advice}")
     annotated.may_have_committed = error.may_have_committed
     return annotated
-
-
-class _MiddlewareBarrier:
-    """A barrier that lets many envelopes pass through middleware and commit together.
-
-    Each envelope runs in its own task and is parked at the end of the middleware chain.
-    Once every envelope is parked or has failed, they are accepted in one transaction.
-    """
-
-    def __init__(self, middleware: Sequence[DispatchMiddleware]) -> None:
-        self._middleware = middleware
-        self._parked: dict[int, tuple[Envelope, asyncio.Future[Accepted]]] = {}
-        self._pending: set[int] = set()
-        self._all_arrived = asyncio.Event()
-
-    async def accept(self, envelopes: Sequence[Envelope], accept_all: AcceptAll) -> list[Accepted]:
-        """Accept the envelopes and return the results in order.
-
-        If a middleware or `accept_all` raises, the error propagates and no envelope is
-        accepted.
-        """
-        self._pending.update(range(len(envelopes)))
-        tasks = [start_task(self._run_middleware(index, envelope)) for index, envelope in enumerate(envelopes)]
-        try:
-            await self._all_arrived.wait()
-            for task in tasks:
-                if task.done():
-                    task.result()  # This raises a middleware's error.
-            parked = [self._parked[index] for index in sorted(self._parked)]
-            results = await accept_all([envelope for envelope, _ in parked])
-            for (_, future), result in zip(parked, results, strict=True):
-                future.set_result(result)
-            return list(await asyncio.gather(*tasks))
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.wait(tasks)
-
-    async def _run_middleware(self, index: int, envelope: Envelope) -> Accepted:
-        def park(envelope: Envelope) -> Awaitable[Accepted]:
-            if index not in self._parked:
-                self._parked[index] = (envelope, asyncio.get_running_loop().create_future())
-                self._arrive(index)
-            _, future = self._parked[index]
-            return future
-
-        try:
-            return await wrap_in_middleware(park, self._middleware)(envelope)
-        finally:
-            self._arrive(index)
-
-    def _arrive(self, index: int) -> None:
-        self._pending.discard(index)
-        if not self._pending:
-            self._all_arrived.set()

@@ -1,7 +1,7 @@
 """Perform claimed runs, taking each attempt from its claim to its settlement.
 
-Each attempt runs in its own task, in a fresh copy of the context in which the runtime
-was opened, so that context variables cannot leak from one run to the next.
+Each attempt runs in its own task, in a fresh copy of `Executor.variables`, so that
+context variables cannot leak from one run to the next.
 """
 
 from __future__ import annotations
@@ -70,6 +70,8 @@ class Executor:
     settle: Callable[[Settlement], asyncio.Future[RunState | None]]
     """A function that records the settlement of an attempt."""
     new_context: ContextFactory
+    variables: contextvars.Context
+    """The context variables that each handler and each application's actor starts with."""
     isolated_runner: Runner | None
     """The runner for jobs that set `isolation=`. Without it, they run in this process."""
     on_lease_loss: str
@@ -83,7 +85,6 @@ class Executor:
     def __post_init__(self) -> None:
         self._runner: Runner = InProcessRunner(self.services)
         self._tracer = self.services.tracer if self.services.tracer.is_on else None
-        self.variables = contextvars.copy_context()
         self._is_draining = False
         self._unstarted: dict[str, _UnstartedRun] = {}
         self.running: dict[str, RunningAttempt] = {}

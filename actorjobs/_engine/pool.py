@@ -21,6 +21,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from contextvars import Context
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
@@ -121,9 +122,11 @@ class PoolActor:
     start_error: ErrorLog
     """The log that all actors in a pool share."""
     clock: Clock
+    variables: Context | None = None
+    """The context variables for the hooks of the application's actor."""
 
     def __post_init__(self) -> None:
-        self.task = Background(name=self.name, work=self._work)
+        self.task = Background(name=self.name, work=self._work, context=self.variables)
         self._is_stopping_actor = False
         self.is_starting = False
         self.failed_starts = 0
@@ -272,6 +275,7 @@ class Pool:
             predecessors=predecessors,
             start_error=self._start_error,
             clock=self._clock,
+            variables=None if make is None else self.executor.variables,
         )
 
     def _create_app_actor(self, make: ActorFactory, index: int) -> Actor:

@@ -17,7 +17,7 @@ from actorjobs._isolation.middleware import dump_middleware
 from actorjobs._jobs.actor import Actor
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.middleware import Middleware
+from actorjobs._jobs.middleware import Hooks
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._support import platform
 from actorjobs._support.framework_hooks import first_imports
@@ -35,7 +35,7 @@ class ChildSetup:
         handlers: The import paths of the isolated handlers.
         forked_handlers: The subset of `handlers` that may run in a forked child.
         context: The import path of the application's context factory, if any.
-        middleware: The pickled middleware.
+        middleware: The pickled middleware and dispatch middleware.
         main: The module name or path of the main script, if the child needs it.
     """
 
@@ -74,7 +74,7 @@ def build_child_setup(
     actors: Sequence[type[Actor]] = (),
     modules: Sequence[str] = (),
     *,
-    middleware: Sequence[Middleware],
+    hooks: Hooks,
     queues: Mapping[str, Queue],
 ) -> ChildSetup | None:
     """Return the setup for child processes, or `None` if no job or actor can run in one.
@@ -90,7 +90,7 @@ def build_child_setup(
     if not isolated and not actors:
         return None
     try:
-        pickled, main = dump_middleware(middleware)
+        pickled, main = dump_middleware(hooks)
     except InvalidOption:
         if actors or any(definition.queue in queues for definition in isolated):
             raise

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import io
 import pickle
-from collections.abc import Sequence
 from typing import Any
 
 from actorjobs._isolation.import_names import locate_main_script
-from actorjobs._jobs.middleware import Middleware
+from actorjobs._jobs.middleware import Hooks
 from actorjobs.errors import InvalidOption
 
 
@@ -26,7 +25,7 @@ class _Pickler(pickle.Pickler):
         return NotImplemented
 
 
-def dump_middleware(middleware: Sequence[Middleware]) -> tuple[str, dict[str, str] | None]:
+def dump_middleware(hooks: Hooks) -> tuple[str, dict[str, str] | None]:
     """Return the pickled middleware, and the main script if a child needs that to load it.
 
     Raises:
@@ -34,16 +33,18 @@ def dump_middleware(middleware: Sequence[Middleware]) -> tuple[str, dict[str, st
     """
     buffer = io.BytesIO()
     pickler = _Pickler(buffer)
-    try:
-        pickler.dump(middleware)
-    except Exception as error:  # An object's own pickling methods may raise anything.
-        raise InvalidOption(
-            "Expected middleware= to be picklable, because it runs in the child process of an isolated job, "
-            f"got an error ({error}). Use module-level functions, or picklable instances of module-level classes."
-        ) from error
+    for option, middleware in (("middleware", hooks.middleware), ("dispatch_middleware", hooks.dispatch_middleware)):
+        try:
+            pickler.dump(middleware)
+        except Exception as error:  # An object's own pickling methods may raise anything.
+            raise InvalidOption(
+                f"Expected {option}= to be picklable, because it runs in the child process of an isolated job, "
+                f"got an error ({error}). Use module-level functions, or picklable instances of module-level classes."
+            ) from error
     return buffer.getvalue().hex(), pickler.main
 
 
-def load_middleware(pickled: str) -> Sequence[Middleware]:
-    middleware: Sequence[Middleware] = pickle.loads(bytes.fromhex(pickled))
-    return middleware
+def load_middleware(pickled: str) -> Hooks:
+    """Return the middleware of both kinds. An object that they share stays shared."""
+    unpickler = pickle.Unpickler(io.BytesIO(bytes.fromhex(pickled)))
+    return Hooks(middleware=unpickler.load(), dispatch_middleware=unpickler.load())

@@ -10,6 +10,7 @@ from contextvars import copy_context
 from typing import Any
 
 from actorjobs._engine.attempt import RunningAttempt
+from actorjobs._engine.dispatch import check_envelope
 from actorjobs._engine.executor import restart_actors
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
@@ -19,7 +20,8 @@ from actorjobs._jobs.context import get_internals
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.durable.context import DurableContext, get_journal
 from actorjobs._jobs.logs import RawLine
-from actorjobs._model.run import Envelope, RunState
+from actorjobs._jobs.middleware import has_applied_middleware
+from actorjobs._model.run import Accepted, Envelope, RunState
 from actorjobs._model.streams import Source
 from actorjobs.errors import ProcessDied
 
@@ -82,14 +84,7 @@ class RequestHandler:
                 if request["trace"] is not None:
                     self._services.tracer.attach_context(request["trace"])
                 envelopes = [Envelope.model_validate(data) for data in request["envelopes"]]
-                batch = self._ctx.batch
-                if batch is not None and all(envelope.batch == batch.id for envelope in envelopes):
-                    accepted = await batch._accept_many(envelopes)
-                elif len(envelopes) == 1:
-                    accepted = [await self._dispatcher._accept(envelopes[0])]
-                else:
-                    accepted = await self._dispatcher._accept_many(envelopes)
-                return [to_json(result) for result in accepted]
+                return [to_json(result) for result in await self._accept(envelopes)]
             case "batch":
                 return to_json(await self._dispatcher.batches.get(request["batch_id"]))
             case "page":
@@ -111,3 +106,14 @@ class RequestHandler:
                 return await runs._replay_run(request["run_id"], delay=request["delay"], reason=request["reason"])
             case _:
                 raise KeyError(request["method"])
+
+    async def _accept(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
+        has_applied_middleware.set(True)  # Each request has its own context.
+        batch = self._ctx.batch
+        if batch is not None and all(envelope.batch == batch.id for envelope in envelopes):
+            return await batch._accept_many(envelopes)
+        if len(envelopes) != 1:
+            return await self._dispatcher._accept_many(envelopes)
+        if self._services.hooks.dispatch_middleware:  # It may have changed the payload.
+            check_envelope(envelopes[0], self._services.registry)
+        return [await self._dispatcher._accept(envelopes[0])]

@@ -6,8 +6,8 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
-from contextvars import copy_context
+from contextlib import AbstractAsyncContextManager, nullcontext
+from contextvars import Context, ContextVar, copy_context
 from typing import Any, cast
 
 from actorjobs._support.annotations import get_signature
@@ -48,12 +48,20 @@ class AppContext:
     This allows `start` and `stop` to be called from different tasks.
     """
 
-    def __init__(self, factory: AppFactory) -> None:
-        self._factory = factory
+    def __init__(self, factory: AppFactory | None) -> None:
+        self._factory = factory or nullcontext
         self._stop_requested = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self.value: Any = None
-        """The value that the context manager yielded."""
+        """The value that the context manager yielded, or `None` unless it is open."""
+        self._variables: dict[ContextVar[Any], Any] = {}
+
+    def copy_context(self) -> Context:
+        """Copy the caller's context, and add the variables that the context manager has set."""
+        context = copy_context()
+        for variable, value in self._variables.items():
+            context.run(variable.set, value)
+        return context
 
     async def start(self) -> None:
         """Enter the context manager, propagating its exceptions."""
@@ -79,15 +87,22 @@ class AppContext:
                 task.result()
 
     async def _hold_open(self, entered: asyncio.Future[None]) -> None:
+        inherited = copy_context()
         manager = cast("object", self._factory())
         if not isinstance(manager, AbstractAsyncContextManager):
             if inspect.iscoroutine(manager):
                 manager.close()  # Avoid the "never awaited" warning.
             raise InvalidOption(f"{_EXPECTED}, but it returned a value of type {type(manager).__name__}.")
         async with manager as self.value:
+            for variable, value in copy_context().items():
+                if variable not in inherited or inherited[variable] is not value:
+                    self._variables[variable] = value
             entered.set_result(None)
             try:
                 await self._stop_requested.wait()
             except asyncio.CancelledError:
                 logger.error("The application context's task was canceled. Exiting the context.")
                 raise
+            finally:  # Inline handlers must not get resources that are closed.
+                self.value = None
+                self._variables.clear()

@@ -23,10 +23,7 @@ _Action = Callable[[], Awaitable[object]]
 
 
 class RetryingOpener:
-    """The implementation of `Runtime.when_reachable` and `embed_worker`.
-
-    The runtime is closed between attempts, so every retry gets a new session.
-    """
+    """The implementation of `Runtime.when_reachable` and `embed_worker`."""
 
     def __init__(self) -> None:
         self.error: ActorJobsError | None = None
@@ -36,7 +33,7 @@ class RetryingOpener:
     @asynccontextmanager
     async def open(self, runtime: Dispatcher, open_runtime: _Action, close_runtime: _Action) -> AsyncGenerator[None]:
         """Enter the block after the first attempt, and retry in the background if it failed."""
-        await self._attempt(runtime, open_runtime, close_runtime)
+        await self._attempt(runtime, open_runtime)
         try:
             yield
         finally:
@@ -45,7 +42,7 @@ class RetryingOpener:
             await close_runtime()
             close_dispatcher(runtime)
 
-    async def switch_to(self, runtime: Dispatcher, open_runtime: _Action, close_runtime: _Action) -> None:
+    async def switch_to(self, runtime: Dispatcher, open_runtime: _Action) -> None:
         """Continue with another action, inside the block of `open`.
 
         During an outage, this returns without an attempt. The retries run in a copy of
@@ -53,9 +50,9 @@ class RetryingOpener:
         """
         await self.stop_retrying()
         if self.error is None:
-            await self._attempt(runtime, open_runtime, close_runtime)
+            await self._attempt(runtime, open_runtime)
         else:
-            self._start_retrying(runtime, open_runtime, close_runtime)
+            self._start_retrying(runtime, open_runtime)
 
     async def stop_retrying(self) -> None:
         task = self._retry_task
@@ -65,15 +62,14 @@ class RetryingOpener:
             with CancelScope(shield=True):
                 await asyncio.wait({task})
 
-    async def _attempt(self, runtime: Dispatcher, open_runtime: _Action, close_runtime: _Action) -> None:
+    async def _attempt(self, runtime: Dispatcher, open_runtime: _Action) -> None:
         try:
             await open_runtime()
         except StorePermissionDenied:
             raise
         except (StoreUnavailable, BrokerUrlUnavailable) as error:
-            await close_runtime()
             self._record_error(runtime, error)
-            self._start_retrying(runtime, open_runtime, close_runtime)
+            self._start_retrying(runtime, open_runtime)
 
     def _record_error(self, runtime: Dispatcher, error: ActorJobsError) -> None:
         if type(error) is not type(self.error):
@@ -81,16 +77,15 @@ class RetryingOpener:
         self.error = error
         open_dispatcher(runtime)
 
-    def _start_retrying(self, runtime: Dispatcher, open_runtime: _Action, close_runtime: _Action) -> None:
-        self._retry_task = start_task(self._retry(runtime, open_runtime, close_runtime), name="actorjobs opening")
+    def _start_retrying(self, runtime: Dispatcher, open_runtime: _Action) -> None:
+        self._retry_task = start_task(self._retry(runtime, open_runtime), name="actorjobs opening")
 
-    async def _retry(self, runtime: Dispatcher, open_runtime: _Action, close_runtime: _Action) -> None:
+    async def _retry(self, runtime: Dispatcher, open_runtime: _Action) -> None:
         while True:
             await asyncio.sleep(RECONNECT_SECONDS)
             try:
                 await open_runtime()
             except Exception as error:
-                await close_runtime()
                 # `SchemaOutdated` is retried too, because a migration may be under way.
                 if isinstance(error, ActorJobsError) and not isinstance(error, UnsupportedTopology):
                     self._record_error(runtime, error)

@@ -48,7 +48,7 @@ from actorjobs._jobs.policy import Guard, Policy
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import Accepted, Attempt, Envelope, Run
 from actorjobs._model.transaction import Transaction
-from actorjobs._runtime.app_context import AppFactory, check_context
+from actorjobs._runtime.app_context import AppContext, AppFactory, check_context
 from actorjobs._runtime.arguments import check_envelope_list, check_list, check_mapping, check_schedules, check_tenants
 from actorjobs._runtime.notebook import close_orphaned_runtimes
 from actorjobs._runtime.opening import RetryingOpener
@@ -171,7 +171,8 @@ class Runtime(DispatchMixin, Dispatcher):
             schedules: The cron and interval schedules. Their names must be unique.
             context: A function that takes no arguments and returns an async context
                 manager. Each process that performs runs enters it once, and handlers
-                receive its value as `ctx.app`.
+                receive its value as `ctx.app`. Context variables that it sets reach
+                handlers, their middleware, and actors.
             defaults: Default options for the registered jobs.
             policy: The authorization policy for dispatching and managing runs.
             encryption: The keys that encrypt stored payloads, results, and errors.
@@ -447,13 +448,21 @@ class Runtime(DispatchMixin, Dispatcher):
             return
         forbid_runtime_in_child(pools=True)
         preload(*WORKER_MODULES)
+        is_serving = False
 
         async def start() -> None:
             session = self._opened or await self._connect()
-            await self._start_worker(session, self._registry.queues, worker_process=False)
+            try:
+                await self._start_worker(session, self._registry.queues, worker_process=False)
+            except Exception as error:
+                # A retry needs a new session. Other errors fail the application's startup, whose cleanup may dispatch.
+                if is_serving or isinstance(error, StoreUnavailable):
+                    await self.close()
+                raise
 
         try:
-            await self._opener.switch_to(self, start, self.close)
+            await self._opener.switch_to(self, start)
+            is_serving = True
             yield
         finally:
             with CancelScope(shield=True):
@@ -783,9 +792,7 @@ class Runtime(DispatchMixin, Dispatcher):
         from actorjobs._runtime.startup_checks import find_startup_errors
 
         options = self._options
-        return find_startup_errors(
-            self._registry, options.schedules, context=options.app, middleware=options.hooks.middleware
-        )
+        return find_startup_errors(self._registry, options.schedules, context=options.app, hooks=options.hooks)
 
     async def check_pending(self) -> PendingReport:
         """Check whether this code can perform every waiting and running run.
@@ -965,8 +972,8 @@ class Runtime(DispatchMixin, Dispatcher):
         The handler runs with payload validation, middleware, and the envelope's tenant
         and trace context. It gets a single attempt, nothing is recorded, and
         `isolation=` is ignored. Exceptions from the handler propagate to the caller.
-        The runtime need not be open, but `ctx.app` is `None` unless its pools have
-        started.
+        The runtime need not be open, but the handler gets `ctx.app` and the context
+        variables of `context=` only while the pools are running.
 
         Args:
             envelope: The envelope to perform.
@@ -984,10 +991,14 @@ class Runtime(DispatchMixin, Dispatcher):
         from actorjobs._runtime.inline.perform import perform_inline
 
         await self._options.guard.enqueue(envelope)
-        app = self._opened.app if self._opened is not None else None
-        middleware = self._options.hooks.middleware
+        app_context = AppContext(None) if self._opened is None else self._opened.app_context
         return await perform_inline(
-            self._registry.jobs[envelope.job], envelope, dispatcher=self, app=app, middleware=middleware
+            self._registry.jobs[envelope.job],
+            envelope,
+            dispatcher=self,
+            app=app_context.value,
+            variables=app_context.copy_context(),
+            middleware=self._options.hooks.middleware,
         )
 
 
@@ -996,6 +1007,9 @@ def embed_worker(runtime: Runtime) -> AbstractAsyncContextManager[None]:
 
     During an outage, the worker starts once the store is available. Either way, handlers
     inherit the context variables of the code that enters this block.
+
+    Returns:
+        The block's context manager.
     """
     return runtime._embed_worker()  # pyright: ignore[reportPrivateUsage]
 

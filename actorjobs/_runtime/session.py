@@ -216,8 +216,7 @@ class RuntimeSession(Client):
         self._closing = AsyncExitStack()
         self._stopping_worker = AsyncExitStack()
         self._worker_error: Exception | None = None
-        self.app: Any = None
-        """The value of the application's context manager, or `None` without one."""
+        self.app_context = AppContext(options.app)
         self.worker: Worker | None = None
         self.idle: IdleCheck | None = None
         self.force_stop = asyncio.Event()
@@ -366,10 +365,8 @@ class RuntimeSession(Client):
             if isolated_runner is not None and queue.process is not None:
                 actors[name] = partial(isolated_runner.pool.new_actor, queue.actor or Actor, queue.process)
         if self._options.app is not None:
-            context = AppContext(self._options.app)
-            stopping.push_async_callback(context.stop)
-            await context.start()
-            self.app = context.value
+            stopping.push_async_callback(self.app_context.stop)
+            await self.app_context.start()
         executor = self._new_executor(isolated_runner)
         services.events.subscribe(_LocalCancelSubscriber(executor))
         schedules = [
@@ -381,7 +378,7 @@ class RuntimeSession(Client):
             metadata=build_worker_metadata(
                 services, declaration, startup_errors=startup_errors, reports_metrics=self._metering is not None
             ),
-            app=self.app,
+            app=self.app_context.value,
             actors=actors,
             retention=retention_by_state(self.settings),
             lease=self.settings.lease,
@@ -422,7 +419,7 @@ class RuntimeSession(Client):
             self._registry.names,
             actors,
             self._options.child_imports,
-            middleware=self._options.hooks.middleware,
+            hooks=self._options.hooks,
             queues=queues,
         )
         if setup is None:
@@ -444,7 +441,7 @@ class RuntimeSession(Client):
         settle = self._writer.settlements.put
         new_context = ContextBuilder(
             self.services,
-            app=self.app,
+            app=self.app_context.value,
             dispatcher=self._dispatcher,
             save_update=self._writer.progress_updates.put,
             keep_logs=self._options.keep_logs,
@@ -454,6 +451,7 @@ class RuntimeSession(Client):
             self.services,
             settle=settle if self._metering is None else self._metering.instrument_settle(settle),
             new_context=new_context,
+            variables=self.app_context.copy_context(),
             isolated_runner=isolated_runner,
             on_lease_loss=self.settings.on_lease_loss,
             is_exclusive=lambda claim: self.services.registry.partitions.limits_concurrency(claim.partition_key),

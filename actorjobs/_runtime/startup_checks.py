@@ -9,7 +9,7 @@ from actorjobs._engine.dispatch import prepare_envelope
 from actorjobs._isolation.bootstrap import find_isolation_error
 from actorjobs._isolation.middleware import dump_middleware
 from actorjobs._jobs.declare.schedule import Schedule
-from actorjobs._jobs.middleware import Middleware
+from actorjobs._jobs.middleware import Hooks
 from actorjobs._jobs.registry import Registry
 from actorjobs.errors import ActorJobsError, InvalidOption
 
@@ -19,7 +19,7 @@ def find_startup_errors(
     schedules: Sequence[Schedule],
     *,
     context: Callable[..., Any] | None,
-    middleware: Sequence[Middleware],
+    hooks: Hooks,
 ) -> dict[str, str]:
     """Return the error messages, keyed by `job NAME`, `queue NAME`, or `schedule NAME`."""
     errors: dict[str, str] = {}
@@ -27,7 +27,7 @@ def find_startup_errors(
     isolated += [f"queue {name}" for name, queue in registry.queues.items() if queue.isolation is not None]
     if isolated:
         try:
-            dump_middleware(middleware)
+            dump_middleware(hooks)
         except InvalidOption as error:
             errors = dict.fromkeys(isolated, str(error))
     for job in registry.definitions:

@@ -16,7 +16,6 @@ import contextvars
 import logging
 import signal
 import sys
-from collections.abc import Sequence
 from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime
@@ -49,7 +48,7 @@ from actorjobs._jobs.durable.context import DurableContext, attach_journal
 from actorjobs._jobs.from_claim import build_context, build_journal_options
 from actorjobs._jobs.log_capture import install_capture
 from actorjobs._jobs.logs import KeepLogs, LogSink
-from actorjobs._jobs.middleware import Middleware
+from actorjobs._jobs.middleware import Hooks
 from actorjobs._jobs.sessions import track_sessions
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import AttemptResult
@@ -96,9 +95,9 @@ def run(fd: int) -> None:
     pipe.listen()
     child = None
     try:
-        factory, middleware = import_application(setup)
+        factory, hooks = import_application(setup)
         _forward_logs(pipe)  # The imports may have configured logging.
-        child = Child(pipe, setup, factory, middleware)
+        child = Child(pipe, setup, factory, hooks)
         if setup["is_async"]:
             asyncio.run(child.serve())
         else:
@@ -114,12 +113,12 @@ def run(fd: int) -> None:
 class Child:
     """The state of a child process, including the application's context."""
 
-    def __init__(self, pipe: Pipe, setup: Message, context: Any, middleware: Sequence[Middleware]) -> None:
+    def __init__(self, pipe: Pipe, setup: Message, context: Any, hooks: Hooks) -> None:
         self.is_ready = False
         self.main_thread = MainThread()
         self._pipe = pipe
         self._factory = context
-        self._middleware = middleware
+        self._hooks = hooks
         self._app: Any = None
         self._actor: Actor | None = None
         self._limits = ResourceLimits(**setup["limits"])
@@ -182,9 +181,8 @@ class Child:
             self._should_recycle |= is_resource_error(error)
             result = permanent_failure(error)
         self._should_recycle |= self._limits.is_near_limit()
-        self._pipe.send(
-            {**encode_result_message(result), "run": message["run"], "should_recycle": self._should_recycle}
-        )
+        status = {"should_recycle": self._should_recycle, "is_busy": self.main_thread.is_busy}
+        self._pipe.send({**encode_result_message(result), "run": message["run"], **status})
 
     async def _attempt(self, message: Message) -> AttemptResult:
         requests = Requests(self._pipe, message["run"])
@@ -192,7 +190,7 @@ class Child:
         definition = get_definition(import_object(message["script"]))
         variables = self._variables.copy()
         tracer = self._get_tracer(message)
-        dispatcher = PipeDispatcher(requests, self._jobs, tracer)
+        dispatcher = PipeDispatcher(requests, self._jobs, self._hooks.dispatch_middleware, tracer)
         runs: list[Message] = message["members"] or [message]
         claims = [from_json(Claim, run["claim"]) for run in runs]
         channels = [Requests(self._pipe, message["run"], i) for i in range(len(message["members"]))] or [requests]
@@ -258,7 +256,7 @@ class Child:
         self, definition: Definition, message: Message, claim: Claim, requests: Requests
     ) -> JobContext[Any]:
         track_sessions()
-        dispatcher = PipeDispatcher(requests, self._jobs, self._get_tracer(message))
+        dispatcher = PipeDispatcher(requests, self._jobs, self._hooks.dispatch_middleware, self._get_tracer(message))
         return build_context(
             definition,
             claim,
@@ -300,7 +298,7 @@ class Child:
                 decode=decode,
                 dispatcher=dispatcher,
                 threads=self.main_thread,
-                middleware=self._middleware,
+                middleware=self._hooks.middleware,
             )
 
 
@@ -343,7 +341,7 @@ def report_start_failure(pipe: Pipe, error: BaseException, kind: str = "start_fa
     pipe.send({"kind": kind, "name": info.name, "message": info.message, "stack": info.stack})
 
 
-def import_application(setup: Message) -> tuple[Any, Sequence[Middleware]]:
+def import_application(setup: Message) -> tuple[Any, Hooks]:
     """Import the application, and return its context factory and its middleware.
 
     Importing up front makes an import error fail the child's startup instead of a run.
@@ -356,8 +354,8 @@ def import_application(setup: Message) -> tuple[Any, Sequence[Middleware]]:
     for path in setup["handlers"]:
         import_object(path)
     factory = None if setup["context"] is None else import_object(setup["context"])
-    middleware = load_middleware(setup["middleware"])
+    hooks = load_middleware(setup["middleware"])
     if "actorjobs._runtime.runtime" in sys.modules:  # Handlers may use the store, as they do with Django.
         preload(*CLIENT_MODULES)
     child_guard.finish_imports()
-    return factory, middleware
+    return factory, hooks

@@ -23,6 +23,13 @@ class MainThread(Executor):
 
     def __init__(self) -> None:
         self._calls: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
+        self._running: Future[Any] | None = None
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a call is running, which it may be after its caller has stopped waiting."""
+        running = self._running
+        return running is not None and running.running()
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         future: Future[T] = Future()
@@ -38,6 +45,9 @@ class MainThread(Executor):
         finished.add_done_callback(lambda _: self._calls.put(None))
         threading.Thread(target=resolve_future, args=(finished, background), name="event-loop", daemon=True).start()
         while (call := self._calls.get()) is not None:
+            self._running = call[0]
             resolve_future(*call)
-            del call  # Do not keep the payload and the result alive while waiting.
+            # Do not keep the payload and the result alive while waiting.
+            self._running = None
+            del call
         finished.result()

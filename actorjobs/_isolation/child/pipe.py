@@ -15,7 +15,9 @@ from actorjobs._compat.asyncio import find_running_loop, get_loop_descriptors
 from actorjobs._isolation.messages import HEADER, Message, decode_error, from_json, pack, read_size, unpack
 from actorjobs._jobs.dispatch.batch import Batch, BatchClient, MatchPrior
 from actorjobs._jobs.dispatch.routing import RunReader, with_step_keys
+from actorjobs._jobs.envelope_validation import validate_envelope
 from actorjobs._jobs.logs import RawLine
+from actorjobs._jobs.middleware import DispatchMiddleware, MiddlewareBarrier, wrap_in_middleware
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, HistoryEntry, Run, RunState
 from actorjobs._model.streams import Source, StreamEntry
 from actorjobs._model.transaction import Transaction
@@ -210,12 +212,19 @@ class PipeBackend:
 
 
 class PipeDispatcher:
-    """A dispatcher that delegates to the worker's runtime."""
+    """A dispatcher that applies dispatch middleware, and then delegates to the worker's runtime.
 
-    def __init__(self, requests: Requests, jobs: frozenset[str], tracer: Tracer | None = None) -> None:
+    The middleware runs here, because only this process has the handler's context variables.
+    """
+
+    def __init__(
+        self, requests: Requests, jobs: frozenset[str], middleware: Sequence[DispatchMiddleware], tracer: Tracer | None
+    ) -> None:
         self._requests = requests
         self._jobs = jobs
+        self._middleware = middleware
         self._tracer = tracer
+        self._loop = portal_loop()
         self.runs: RunReader = PipeReader(requests)
         self.batches: BatchClient = PipeBatches(requests)
 
@@ -226,37 +235,63 @@ class PipeDispatcher:
         return (await self._accept_many([envelope], tx=tx))[0]
 
     async def _accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
-        results = await asyncio.wrap_future(self._send(envelopes, tx, atomic=await is_caller_in_atomic_block()))
-        return [Accepted(**result) for result in results]
+        _reject_transaction(tx, atomic=await is_caller_in_atomic_block())
+        return await self._apply_middleware(with_step_keys(envelopes))
 
     def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         return self._accept_many_sync([envelope], tx)[0]
 
     def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
-        if self._requests.pipe.is_loop_thread:
+        pipe = self._requests.pipe
+        if pipe.is_loop_thread:
             raise InvalidOption("Cannot make a blocking call on the event loop. Use `await` instead.")
-        results = self._send(envelopes, tx, atomic=is_in_atomic_block()).result()
-        return [Accepted(**result) for result in results]
+        _reject_transaction(tx, atomic=is_in_atomic_block())
+        envelopes = with_step_keys(envelopes)
+        if not self._middleware:  # Avoid the event loop, which an async handler may be blocking.
+            return [Accepted(**result) for result in self._send(envelopes).result()]
+        pipe.check()
+        return run_on_loop(self._loop, lambda: self._apply_middleware(envelopes))
 
-    def _send(self, envelopes: Sequence[Envelope], tx: Transaction | None, *, atomic: bool) -> Future[Any]:
-        if atomic:
-            raise InvalidOption(
-                "A child process dispatches through its worker, so the run would not be part of this atomic() block. "
-                "Dispatch in transaction.on_commit(), or remove isolation= from the job."
-            )
-        encoded = [_encode_envelope(envelope, tx) for envelope in with_step_keys(envelopes)]
+    async def _apply_middleware(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
+        async def accept_all(outgoing: Sequence[Envelope]) -> Sequence[Accepted]:
+            return [Accepted(**result) for result in await asyncio.wrap_future(self._send(outgoing))]
+
+        async def accept(outgoing: Envelope) -> Accepted:
+            return (await accept_all([outgoing]))[0]
+
+        if not self._middleware or not envelopes:
+            return await accept_all(envelopes)
+        if len(envelopes) == 1:  # Unlike the barrier, this lets middleware repeat `call_next`.
+            return [await wrap_in_middleware(accept, self._middleware)(envelopes[0])]
+        return await MiddlewareBarrier(self._middleware).accept(envelopes, accept_all)
+
+    def _send(self, envelopes: Sequence[Envelope]) -> Future[Any]:
+        if self._middleware:  # Encoding could hide an invalid field. The worker checks the payload.
+            envelopes = [validate_envelope(envelope, None) for envelope in envelopes]
+        encoded = [_encode_envelope(envelope) for envelope in envelopes]
         trace = None if self._tracer is None else self._tracer.inject_context()  # The parent of the worker's span.
         return self._requests.send("accept", envelopes=encoded, trace=trace)
 
 
-def _encode_envelope(envelope: Envelope, tx: Transaction | None) -> dict[str, Any]:
+def _reject_transaction(tx: Transaction | None, *, atomic: bool) -> None:
+    if atomic:
+        raise InvalidOption(
+            "A child process dispatches through its worker, so the run would not be part of this atomic() block. "
+            "Dispatch in transaction.on_commit(), or remove isolation= from the job."
+        )
     if tx is not None:
         raise InvalidOption(
             "A child process cannot pass a transaction to its worker. Dispatch without tx=, or open a separate "
             "client with `runtime.client()` or `runtime.client_sync()`."
         )
+
+
+def _encode_envelope(envelope: Envelope) -> dict[str, Any]:
     # Omit unset fields, so that the worker's runtime applies its defaults.
-    return {**envelope.model_dump(mode="json", exclude_unset=True), "id": envelope.id}
+    fields = envelope.model_fields_set | {"id"}
+    if envelope.meta:  # Middleware may have filled it in place.
+        fields.add("meta")
+    return envelope.model_dump(mode="json", include=fields)
 
 
 class PipeReader:

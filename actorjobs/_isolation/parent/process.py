@@ -293,6 +293,10 @@ class ChildProcess:
                     self._handler.attempt.child_started()
                 case "result" if message["run"] == self._runs and not self._result.done():
                     self._requested_recycle = message["should_recycle"] is True
+                    if (
+                        message["is_busy"] is True
+                    ):  # Middleware has ended the attempt, but its handler is still running.
+                        self.kill()
                     self._result.set_result(decode_result_message(message))
                 case "actor":
                     self._actor_response.set_result(message)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextvars import Context, copy_context
+from contextvars import Context
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -85,6 +85,7 @@ async def perform_inline(
     *,
     dispatcher: Dispatcher,
     app: Any,
+    variables: Context,
     middleware: Sequence[Middleware] = (),
 ) -> Any:
     """Call the handler once, ignoring `isolation=`. A chunk has only this run.
@@ -101,7 +102,7 @@ async def perform_inline(
     """
     journal = MemoryJournal(lambda run_id: dispatcher.runs.wait(run_id, None))
     ctx = build_context(definition, envelope, app, LocalBackend(portal_loop()), journal)
-    outcome = await call_inline(definition, envelope, ctx, copy_context(), dispatcher=dispatcher, middleware=middleware)
+    outcome = await call_inline(definition, envelope, ctx, variables, dispatcher=dispatcher, middleware=middleware)
     try:
         if isinstance(outcome, BaseException):
             raise outcome
