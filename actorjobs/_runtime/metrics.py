@@ -100,7 +100,7 @@ class RuntimeMetrics(Subscriber):
 
     async def stop(self) -> None:
         await self._sampler.stop()
-        self._export_counters()
+        self.export_counters()
         self._meters.detach(self._read)
 
     def _read(self) -> Reading:
@@ -146,7 +146,7 @@ class RuntimeMetrics(Subscriber):
                 self._meters.record(metrics.LOOP_LAG, max(loop.time() - due, 0.0))
 
     def _sample(self) -> None:
-        self._export_counters()
+        self.export_counters()
         self._reading = {
             **self._read_worker(),
             **self._read_broker(),
@@ -154,7 +154,7 @@ class RuntimeMetrics(Subscriber):
             **self._retention_reading,
         }
 
-    def _export_counters(self) -> None:
+    def export_counters(self) -> None:
         """Export the increase in other components' counters since the last sample."""
         self._export_counter(metrics.OBSERVATIONS_DROPPED, (), self._dropped())
         for periodic in self._periodics():

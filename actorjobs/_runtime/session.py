@@ -474,6 +474,10 @@ class RuntimeSession(Client):
             await self._stopping_worker.aclose()
         except Exception as error:
             self._worker_error = error
+        if self._metering is not None:
+            self._metering.export_counters()  # Some of them belong to the worker.
+        self.worker = None
+        self.idle = None
 
     async def close(self) -> None:
         """Shut down gracefully, release unfinished runs, and disconnect.

@@ -112,6 +112,16 @@ async def test_worker_runs_between_startup_and_shutdown_which_can_both_dispatch(
         assert (await host.runtime.runs.list(job="host:ping"))[0].state == "queued"
 
 
+async def test_shutdown_code_sees_a_healthy_client(make_runtime: MakeRuntime) -> None:
+    async def check_runtime() -> None:
+        assert (host.runtime.health, host.runtime.statistics()) == ({}, {})
+
+    host = Host(make_runtime)
+    host.on_shutdown = check_runtime
+    async with host.serve():
+        assert host.runtime.statistics()
+
+
 @pytest.mark.slow
 async def test_child_processes_exit_before_the_shutdown_code(make_runtime: MakeRuntime) -> None:
     host = Host(make_runtime, isolated_jobs.pid, context=None)
