@@ -210,7 +210,9 @@ class Schedules:
         envelope = await self._store.schedules.envelope(name)
         await self._guard.require_on("read", envelope, resource="schedule")
         meta = {**envelope.meta, **schedule_meta(name, self._services.clock.now())}
-        accepted = await self._pipeline.accept(envelope.model_copy(update={"meta": meta}))
+        accepted = await self._pipeline.accept(
+            envelope.model_copy(update={"meta": meta}), middleware=()
+        )  # Like a tick.
         await self._audit.record_done(
             "run now", f"schedule {name}, as run {accepted.run_id}", runs=1, tenant=envelope.tenant
         )

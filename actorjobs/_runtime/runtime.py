@@ -48,7 +48,7 @@ from actorjobs._jobs.policy import Guard, Policy
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import Accepted, Attempt, Envelope, Run
 from actorjobs._model.transaction import Transaction
-from actorjobs._runtime.app_context import AppFactory, check_context
+from actorjobs._runtime.app_context import AppContext, AppFactory, check_context
 from actorjobs._runtime.arguments import check_envelope_list, check_list, check_mapping, check_schedules, check_tenants
 from actorjobs._runtime.notebook import close_orphaned_runtimes
 from actorjobs._runtime.opening import RetryingOpener
@@ -171,7 +171,8 @@ class Runtime(DispatchMixin, Dispatcher):
             schedules: The cron and interval schedules. Their names must be unique.
             context: A function that takes no arguments and returns an async context
                 manager. Each process that performs runs enters it once, and handlers
-                receive its value as `ctx.app`.
+                receive its value as `ctx.app`. Context variables that it sets reach
+                handlers, their middleware, and actors.
             defaults: Default options for the registered jobs.
             policy: The authorization policy for dispatching and managing runs.
             encryption: The keys that encrypt stored payloads, results, and errors.
@@ -320,14 +321,17 @@ class Runtime(DispatchMixin, Dispatcher):
         queues = self._registry.served(only)
         await close_orphaned_runtimes(self)
         session = await self._connect()
-        self._registry.close()
         try:
-            await session.start_worker(
-                queues=queues, startup_errors=self.startup_errors, exit_when_stuck=worker_process
-            )
+            await self._start_worker(session, queues, worker_process=worker_process)
         except BaseException:
             await self.close()
             raise
+
+    async def _start_worker(
+        self, session: RuntimeSession, queues: Mapping[str, Queue], *, worker_process: bool
+    ) -> None:
+        self._registry.close()
+        await session.start_worker(queues=queues, startup_errors=self.startup_errors, exit_when_stuck=worker_process)
 
     async def close(self) -> None:
         """Shut down gracefully and disconnect.
@@ -417,8 +421,9 @@ class Runtime(DispatchMixin, Dispatcher):
         is open.
 
         Args:
-            embed: Whether to also start the actor pools. By default, the runtime opens
-                as a client.
+            embed: Whether to also start the actor pools. Handlers then run from before
+                the block until after it, so open their resources outside the block. By
+                default, the runtime opens as a client.
 
         Yields:
             This runtime, which may not be open yet. See `is_open`.
@@ -435,6 +440,35 @@ class Runtime(DispatchMixin, Dispatcher):
         connect: Callable[[], Awaitable[Any]] = self.open if embed else self._connect
         async with self._opener.open(self, connect, self.close):
             yield self
+
+    @asynccontextmanager
+    async def _embed_worker(self) -> AsyncGenerator[None]:
+        if self._options.has_harness:  # The harness has its own worker.
+            yield
+            return
+        forbid_runtime_in_child(pools=True)
+        preload(*WORKER_MODULES)
+        is_serving = False
+
+        async def start() -> None:
+            session = self._opened or await self._connect()
+            try:
+                await self._start_worker(session, self._registry.queues, worker_process=False)
+            except Exception as error:
+                # A retry needs a new session. Other errors fail the application's startup, whose cleanup may dispatch.
+                if is_serving or isinstance(error, StoreUnavailable):
+                    await self.close()
+                raise
+
+        try:
+            await self._opener.switch_to(self, start)
+            is_serving = True
+            yield
+        finally:
+            with CancelScope(shield=True):
+                await self._opener.stop_retrying()
+                if self._opened is not None:
+                    await self._opened.stop_worker()
 
     async def _connect(self) -> RuntimeSession:
         await load_urls(self._get_overrides())
@@ -761,9 +795,7 @@ class Runtime(DispatchMixin, Dispatcher):
         from actorjobs._runtime.startup_checks import find_startup_errors
 
         options = self._options
-        return find_startup_errors(
-            self._registry, options.schedules, context=options.app, middleware=options.hooks.middleware
-        )
+        return find_startup_errors(self._registry, options.schedules, context=options.app, hooks=options.hooks)
 
     async def check_pending(self) -> PendingReport:
         """Check whether this code can perform every waiting and running run.
@@ -945,8 +977,8 @@ class Runtime(DispatchMixin, Dispatcher):
         The handler runs with payload validation, middleware, and the envelope's tenant
         and trace context. It gets a single attempt, nothing is recorded, and
         `isolation=` is ignored. Exceptions from the handler propagate to the caller.
-        The runtime need not be open, but `ctx.app` is `None` unless its pools have
-        started.
+        The runtime need not be open, but the handler gets `ctx.app` and the context
+        variables of `context=` only while the pools are running.
 
         Args:
             envelope: The envelope to perform.
@@ -964,11 +996,27 @@ class Runtime(DispatchMixin, Dispatcher):
         from actorjobs._runtime.inline.perform import perform_inline
 
         await self._options.guard.enqueue(envelope)
-        app = self._opened.app if self._opened is not None else None
-        middleware = self._options.hooks.middleware
+        app_context = AppContext(None) if self._opened is None else self._opened.app_context
         return await perform_inline(
-            self._registry.jobs[envelope.job], envelope, dispatcher=self, app=app, middleware=middleware
+            self._registry.jobs[envelope.job],
+            envelope,
+            dispatcher=self,
+            app=app_context.value,
+            variables=app_context.copy_context(),
+            middleware=self._options.hooks.middleware,
         )
+
+
+def embed_worker(runtime: Runtime) -> AbstractAsyncContextManager[None]:
+    """Run a worker for part of a `when_reachable()` block, and leave the client open.
+
+    During an outage, the worker starts once the store is available. Either way, handlers
+    inherit the context variables of the code that enters this block.
+
+    Returns:
+        The block's context manager.
+    """
+    return runtime._embed_worker()  # pyright: ignore[reportPrivateUsage]
 
 
 def get_admin(runtime: Runtime) -> AdminApi:

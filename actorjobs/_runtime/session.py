@@ -215,8 +215,9 @@ class RuntimeSession(Client):
         self._registry = options.registry
         self._dispatcher = dispatcher
         self._closing = AsyncExitStack()
-        self.app: Any = None
-        """The value of the application's context manager, or `None` without one."""
+        self._stopping_worker = AsyncExitStack()
+        self._worker_error: Exception | None = None
+        self.app_context = AppContext(options.app)
         self.worker: Worker | None = None
         self.idle: IdleCheck | None = None
         self.force_stop = asyncio.Event()
@@ -343,7 +344,8 @@ class RuntimeSession(Client):
     ) -> None:
         """Enter the application's context and start the pools.
 
-        Jobs and schedules listed in `startup_errors` are skipped.
+        Jobs and schedules listed in `startup_errors` are skipped. A session can start a
+        worker only once. Even if this method fails, call `stop_worker` or `close`.
         """
         from actorjobs._runtime.external.recorder import JobRecorder
         from actorjobs._worker.factory import WorkerOptions, build_worker, build_worker_metadata
@@ -351,6 +353,7 @@ class RuntimeSession(Client):
         from actorjobs._worker.scheduler import Scheduler
 
         services = self.services
+        stopping = self._stopping_worker
         await self._register_jobs(worker=True)
         await self.store.workers.save_scripts()
         if self._metering is not None:
@@ -365,10 +368,8 @@ class RuntimeSession(Client):
             if isolated_runner is not None and queue.process is not None:
                 actors[name] = partial(isolated_runner.pool.new_actor, queue.actor or Actor, queue.process)
         if self._options.app is not None:
-            context = AppContext(self._options.app)
-            await context.start()
-            self._closing.push_async_callback(context.stop)
-            self.app = context.value
+            stopping.push_async_callback(self.app_context.stop)
+            await self.app_context.start()
         executor = self._new_executor(isolated_runner)
         services.events.subscribe(_LocalCancelSubscriber(executor))
         schedules = [
@@ -380,7 +381,7 @@ class RuntimeSession(Client):
             metadata=build_worker_metadata(
                 services, declaration, startup_errors=startup_errors, reports_metrics=self._metering is not None
             ),
-            app=self.app,
+            app=self.app_context.value,
             actors=actors,
             retention=retention_by_state(self.settings),
             lease=self.settings.lease,
@@ -402,12 +403,13 @@ class RuntimeSession(Client):
         self.idle = IdleCheck(
             self.worker, writer=self._writer, resolver=self._resolver, expects_io=self._options.has_harness
         )
-        self._closing.push_async_callback(self.counts.close)
-        self._closing.push_async_callback(self.worker.stop, grace=self.settings.grace, force_stop=self.force_stop)
+        stopping.push_async_callback(self.counts.close)
+        stopping.push_async_callback(self.worker.stop, grace=self.settings.grace, force_stop=self.force_stop)
         await self.worker.start()
+        stopping.callback(_check_pools, self.worker)
         if isinstance(services.clock, VirtualClock):
             services.events.subscribe(_VirtualClockSubscriber(services.clock, self.idle))
-            self._closing.callback(services.clock._add_settle_hook(self.idle.wait))  # pyright: ignore[reportPrivateUsage]
+            stopping.callback(services.clock._add_settle_hook(self.idle.wait))  # pyright: ignore[reportPrivateUsage]
 
     def _new_isolated_runner(self, queues: Mapping[str, Queue]) -> ChildProcessRunner | None:
         from actorjobs._isolation.bootstrap import build_child_setup, check_resource_limits
@@ -420,7 +422,7 @@ class RuntimeSession(Client):
             self._registry.names,
             actors,
             self._options.child_imports,
-            middleware=self._options.hooks.middleware,
+            hooks=self._options.hooks,
             queues=queues,
         )
         if setup is None:
@@ -432,7 +434,7 @@ class RuntimeSession(Client):
         from actorjobs._isolation.parent.runner import ChildProcessRunner
 
         pool = ProcessPool(self.services, setup=setup, dispatcher=self._dispatcher)
-        self._closing.push_async_callback(pool.close)
+        self._stopping_worker.push_async_callback(pool.close)
         return ChildProcessRunner(self.services, pool)
 
     def _new_executor(self, isolated_runner: ChildProcessRunner | None) -> Executor:
@@ -442,7 +444,7 @@ class RuntimeSession(Client):
         settle = self._writer.settlements.put
         new_context = ContextBuilder(
             self.services,
-            app=self.app,
+            app=self.app_context.value,
             dispatcher=self._dispatcher,
             save_update=self._writer.progress_updates.put,
             keep_logs=self._options.keep_logs,
@@ -452,6 +454,7 @@ class RuntimeSession(Client):
             self.services,
             settle=settle if self._metering is None else self._metering.instrument_settle(settle),
             new_context=new_context,
+            variables=self.app_context.copy_context(),
             isolated_runner=isolated_runner,
             on_lease_loss=self.settings.on_lease_loss,
             is_exclusive=lambda claim: self.services.registry.partitions.limits_concurrency(claim.partition_key),
@@ -464,16 +467,38 @@ class RuntimeSession(Client):
             errors["outcomes"] = f"Cannot write attempt outcomes, keeping them in memory: {self._writer.last_error}"
         return errors
 
+    async def stop_worker(self) -> None:
+        """Drain the worker, exit the application's context, and stop the child processes.
+
+        The session can still dispatch afterward. An error is raised later, by `close`, so
+        that it cannot skip the application's shutdown code in between.
+        """
+        try:
+            await self._stopping_worker.aclose()
+        except Exception as error:
+            self._worker_error = error
+        if self._metering is not None:
+            self._metering.export_counters()  # Some of them belong to the worker.
+        self.worker = None
+        self.idle = None
+
     async def close(self) -> None:
         """Shut down gracefully, release unfinished runs, and disconnect.
 
         Raises:
             PoolsFailing: The actors of a queue were still failing to start.
         """
-        failing = {} if self.worker is None else self.worker.status.failing_queues
-        await self._closing.aclose()
-        if failing:
-            raise PoolsFailing("; ".join(f"Queue {queue}: {reason}" for queue, reason in failing.items()))
+        async with self._closing:
+            await self.stop_worker()
+        if self._worker_error is not None:
+            raise self._worker_error
+
+
+def _check_pools(worker: Worker) -> None:
+    """Raise `PoolsFailing` if the actors of a queue keep failing to start."""
+    failing = worker.status.failing_queues
+    if failing:
+        raise PoolsFailing("; ".join(f"Queue {queue}: {reason}" for queue, reason in failing.items()))
 
 
 def _find_blocking_run(executor: Executor, variables: Context | None, task_name: str | None) -> tuple[str, str] | None:
