@@ -210,9 +210,8 @@ class Schedules:
         envelope = await self._store.schedules.envelope(name)
         await self._guard.require_on("read", envelope, resource="schedule")
         meta = {**envelope.meta, **schedule_meta(name, self._services.clock.now())}
-        accepted = await self._pipeline.accept(
-            envelope.model_copy(update={"meta": meta}), middleware=()
-        )  # Like a tick.
+        # Like a tick, this skips dispatch middleware.
+        accepted = await self._pipeline.accept(envelope.model_copy(update={"meta": meta}), middleware=())
         await self._audit.record_done(
             "run now", f"schedule {name}, as run {accepted.run_id}", runs=1, tenant=envelope.tenant
         )

@@ -294,9 +294,8 @@ class ChildProcess:
                     self._handler.attempt.child_started()
                 case "result" if message["run"] == self._runs and not self._result.done():
                     self._requested_recycle = message["should_recycle"] is True
-                    if (
-                        message["is_busy"] is True
-                    ):  # Middleware has ended the attempt, but its handler is still running.
+                    # Middleware may have ended the attempt while its handler is still running.
+                    if message["is_busy"] is True:
                         self.kill()
                     self._result.set_result(decode_result_message(message))
                 case "actor":
