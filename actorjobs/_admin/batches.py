@@ -37,7 +37,6 @@ from actorjobs._jobs.options.unique import Unique, omit_defaults, payload_digest
 from actorjobs._jobs.versions.payloads import has_same_arguments
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import (
-    INTERMEDIATE_TAG,
     Accepted,
     BatchInfo,
     Envelope,
@@ -349,8 +348,10 @@ class Batches:
         """
         await authorize_batch(self._guard, self._store, batch_id)
         where = RunFilter(batch=batch_id, state=(state,))
-        page = await self._store.runs.list(where, limit=limit, cursor=cursor, oldest_first=True)
-        runs = [run for run in page if intermediate or INTERMEDIATE_TAG not in run.tags]
+        page = await self._store.runs.list(
+            where, limit=limit, cursor=cursor, oldest_first=True, intermediate=intermediate
+        )
+        runs = list(page)
         if page.cursor is None:
             adopted_ids = await self._store.batches.list_adopted_runs(batch_id, intermediate=intermediate)
             adopted = await self._store.runs.get_existing(adopted_ids)

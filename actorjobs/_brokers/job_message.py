@@ -35,7 +35,10 @@ _HEADER_FIELDS: Final = (
 """The envelope fields that the public format carries."""
 _LOCAL_FIELDS: Final = ("v", "script", "partition_key", "parent", "added_by", "replay_if")
 """The envelope fields that a publisher cannot set."""
-_STORE_FIELDS: Final = ("after", "batch", "replay_of", "replay_from", "deduplication_key", "dispatched_by")
+_STORE_FIELDS: Final = (
+    *("after", "batch", "is_intermediate", "replay_of", "replay_from"),
+    *("deduplication_key", "dispatched_by"),
+)
 """The envelope fields that refer to other runs or grant access to the run."""
 _OPTION_FIELDS: Final = Envelope.model_fields.keys() - {*_HEADER_FIELDS, *_LOCAL_FIELDS, *_STORE_FIELDS}
 """All other fields, including `priority`, because AMQP cannot tell priority 0 from none."""

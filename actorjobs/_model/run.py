@@ -21,9 +21,6 @@ from actorjobs._support.validation import normalize_name, normalize_tenant
 BLOCKED_UNTIL = datetime(9999, 1, 1, tzinfo=UTC)
 """The `available_at` of a run that is blocked by its dependencies (see `After`)."""
 
-INTERMEDIATE_TAG = "actorjobs:intermediate"
-"""The tag of every link but the last of a chain in a batch. Its result is not the chain's."""
-
 RAW_VERSION = 0
 """The version of a published payload that was stored without being validated.
 
@@ -482,6 +479,8 @@ class Envelope(BaseModel):
         retention: The time to keep the finished run, or `None` to use the settings.
         parent: The ID of the run whose handler built this envelope.
         batch: The batch that the run joins.
+        is_intermediate: `True` if the run joins its batch as a chain link before the
+            last, and `None` otherwise. `Batch.dispatch` sets this field.
         added_by: The run ID and attempt number of the handler that adds this run to
             its batch. The dispatch is rejected once that run has a later attempt.
         after: The dependencies that must succeed before the run starts.
@@ -531,6 +530,7 @@ class Envelope(BaseModel):
     retention: float | None = None
     parent: str | None = None
     batch: str | None = None
+    is_intermediate: bool | None = None
     added_by: tuple[str, int] | None = None
     after: tuple[After, ...] = ()
     replay_of: str | None = None

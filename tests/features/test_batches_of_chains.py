@@ -9,6 +9,7 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._jobs.dispatch import batch as batch_module
+from actorjobs._runtime.internals import get_store
 from tests.conftest import MakeRuntime
 from tests.features.test_batches import ended
 from tests.support.waiting import TIMEOUT_SECONDS
@@ -41,7 +42,7 @@ async def list_results(batch: aj.types.Batch) -> list[Any]:
 
 
 async def test_only_the_last_link_is_a_result(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch_module, "PAGE_SIZE", 2)  # The first page has no results.
+    monkeypatch.setattr(batch_module, "PAGE_SIZE", 2)
     async with aj.Runtime(jobs=[download, load], store=every_url) as runtime:
         async with runtime.batch("import") as batch:
             await batch.dispatch(aj.chain(download.step(1), load.step(), load.step()))
@@ -113,5 +114,37 @@ async def test_links_keep_their_own_and_default_tags(make_runtime: MakeRuntime) 
     async with make_runtime(download, load, defaults=aj.JobDefaults(tags=["shop"])).client() as runtime:
         async with runtime.batch("import") as batch:
             await batch.dispatch(aj.chain(download.step(1), load.options(tags=tags).step(), load.step()))
-        expected = [("shop", "actorjobs:intermediate"), (*tags, "actorjobs:intermediate"), ("shop",)]
+        expected = [("shop",), tags, ("shop",)]
         assert sorted([run.tags async for run in batch.runs()]) == sorted(expected)
+
+
+@pytest.mark.slow
+async def test_migration_marks_the_links_of_waiting_chains(every_url: str) -> None:
+    runtime = aj.Runtime(jobs=[download, load], store=every_url)
+    async with runtime.client():
+        async with runtime.batch("import") as batch:
+            await batch.dispatch(aj.chain(download.step(1), load.step(), load.step()))
+            plain = await batch.dispatch(download, 5)
+            await batch.dispatch(load.options(after=plain), 6)
+        store = get_store(runtime)
+        while await store.schema_version() != "0010":
+            await store.downgrade()
+        await store.migrate()
+    async with runtime:
+        await ended(runtime, batch)
+        assert await list_results(batch) == [100, 5, 60]
+
+
+@pytest.mark.slow
+async def test_bulk_replay_keeps_the_role_of_each_link(every_url: str) -> None:
+    broken.add("download")
+    async with aj.Runtime(jobs=[download, load], store=every_url) as runtime:
+        async with runtime.batch("import") as batch:
+            for part in range(1, 6):
+                await batch.dispatch(aj.chain(download.step(part), load.step()))
+                await batch.dispatch(download, part)
+        await ended(runtime, batch)
+        broken.clear()
+        await runtime.runs.replay_many(batch=batch.id, state="dead_lettered")
+        await ended(runtime, batch)
+        assert sorted(await list_results(batch)) == [1, 2, 3, 4, 5, 10, 20, 30, 40, 50]

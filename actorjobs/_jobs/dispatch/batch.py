@@ -32,7 +32,7 @@ from actorjobs._jobs.dispatch.routing import (
     with_step_keys,
 )
 from actorjobs._jobs.options.spec import EnvelopeOptions
-from actorjobs._model.run import INTERMEDIATE_TAG, Accepted, BatchInfo, Envelope, Run, RunState
+from actorjobs._model.run import Accepted, BatchInfo, Envelope, Run, RunState
 from actorjobs._support.validation import check_choice
 from actorjobs.errors import InvalidOption
 
@@ -230,9 +230,9 @@ class Batch:
         return envelope.model_copy(update={"batch": self.id, "tenant": tenant, "added_by": added_by})
 
     def _adopt_chain(self, chain: Chain[Any]) -> list[Envelope]:
-        # The store forgets a dependency once it is met, so the earlier links need a tag.
+        # The store forgets a dependency once it is met, so the earlier links must be marked.
         *earlier, last = map(self._adopt, chain._envelopes)
-        return [*(link.model_copy(update={"tags": (*link.tags, INTERMEDIATE_TAG)}) for link in earlier), last]
+        return [*(link.model_copy(update={"is_intermediate": True}) for link in earlier), last]
 
     async def dispatch_many(self, envelopes: Sequence[Envelope]) -> list[RunHandle[Any]]:
         """Add several runs to the batch atomically.

@@ -9,7 +9,7 @@ from typing import Any
 from actorjobs._jobs.options.spec import check_options, envelope_fields
 from actorjobs._model import tracestate
 from actorjobs._model.retry import Retry
-from actorjobs._model.run import INTERMEDIATE_TAG, Envelope
+from actorjobs._model.run import Envelope
 from actorjobs._model.tracestate import Relation
 from actorjobs._support.clock import Duration
 from actorjobs._support.validation import set_fields
@@ -62,8 +62,6 @@ def apply_defaults(defaults: JobDefaults, envelope: Envelope) -> Envelope:
     values = envelope_fields(explicit_options(defaults))
     values.pop("timeout", None)  # The worker applies its own default.
     missing = {name: value for name, value in values.items() if name not in envelope.model_fields_set}
-    if envelope.tags == (INTERMEDIATE_TAG,):  # The batch set this tag, and the application set none.
-        missing["tags"] = (*defaults.tags, INTERMEDIATE_TAG)
     if defaults.trace is not None and (member := tracestate.read_member(envelope.tracestate)).relation is None:
         missing["tracestate"] = tracestate.with_member(envelope.tracestate, replace(member, relation=defaults.trace))
     return envelope.model_copy(update=missing) if missing else envelope

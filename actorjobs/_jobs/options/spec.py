@@ -21,7 +21,7 @@ from actorjobs._jobs.options.isolation import Isolation, check_isolation
 from actorjobs._jobs.options.limits import Limit, check_limits
 from actorjobs._jobs.options.unique import Unique, check_unique
 from actorjobs._model.retry import MAX_ATTEMPTS, Retry
-from actorjobs._model.run import INTERMEDIATE_TAG, After, is_run_id
+from actorjobs._model.run import After, is_run_id
 from actorjobs._model.tracestate import Relation
 from actorjobs._model.transaction import Transaction, check_transaction
 from actorjobs._support.clock import Duration, seconds
@@ -140,9 +140,8 @@ def _check_tags(value: object, name: str) -> tuple[str, ...]:
     items = cast("Iterable[object]", value)
     ordered = sorted(map(normalize_name, items), key=str) if isinstance(value, set | frozenset) else items
     tags = tuple(dict.fromkeys(check_text(tag, "a tag", max_length=64) for tag in ordered))
-    count = len(tags) - tags.count(INTERMEDIATE_TAG)
-    if count > _MAX_TAGS:
-        raise InvalidOption(f"A run can have at most {_MAX_TAGS} tags, got {count}.")
+    if len(tags) > _MAX_TAGS:
+        raise InvalidOption(f"A run can have at most {_MAX_TAGS} tags, got {len(tags)}.")
     return tags
 
 

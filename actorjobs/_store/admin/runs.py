@@ -588,13 +588,15 @@ class RunStore(Repository):
         oldest_first: bool = False,
         seconds: float | None = None,
         omit_large: bool = False,
+        intermediate: bool = True,
     ) -> RunPage:
         """Return one page of runs in ID order.
 
         After about `seconds` (1 by default), the search returns a partial page with a
-        cursor. For `omit_large`, see `Run.omitted`.
+        cursor. For `omit_large`, see `Run.omitted`. `intermediate` includes the links of
+        a batch's chains before the last.
         """
-        scan = Scan(self._context, where, oldest_first=oldest_first, omit_large=omit_large)
+        scan = Scan(self._context, where, oldest_first=oldest_first, omit_large=omit_large, intermediate=intermediate)
         return await scan.page(limit=limit, cursor=check_cursor(cursor), seconds=seconds)
 
     async def list_ids(self, where: RunFilter, *, limit: int, cursor: str | None) -> tuple[Sequence[str], str | None]:

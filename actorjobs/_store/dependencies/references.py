@@ -11,7 +11,7 @@ import orjson
 from sqlalchemy import Connection, insert, select
 
 from actorjobs._jobs.options.unique import unique_digest
-from actorjobs._model.run import BLOCKED_UNTIL, INTERMEDIATE_TAG, Accepted, Envelope, is_run_id, parse_batch_id
+from actorjobs._model.run import BLOCKED_UNTIL, Accepted, Envelope, is_run_id, parse_batch_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.batches import check_batches_open
 from actorjobs._store.dependencies.graph import Upstream, find_dependents
@@ -248,7 +248,7 @@ def record_dependencies(
         ]
         insert_rows(connection, insert(dependencies), rows)
     adoptions = [
-        Adoption(envelope.batch, result.run_id, INTERMEDIATE_TAG in envelope.tags)
+        Adoption(envelope.batch, result.run_id, envelope.is_intermediate)
         for envelope, result in accepted
         if envelope.batch and result.existing
     ]

@@ -31,9 +31,9 @@ from actorjobs._store.schema.bulk import (
     update_runs,
 )
 from actorjobs._store.schema.tables import OrderRank, dependencies, messages, runs, schedules
-from actorjobs._store.sql.rows import Row, inherit_intermediate_tag, is_intermediate, read_json_column
+from actorjobs._store.sql.rows import Row, read_json_column
 
-KEY_COLUMNS = ("id", "state", "replay_of", "replayed_as", "batch", "finished_at", "order_rank", "tags")
+KEY_COLUMNS = ("id", "state", "replay_of", "replayed_as", "batch", "is_intermediate", "finished_at", "order_rank")
 _KEYS = select(*runs.c[*KEY_COLUMNS, "available_at", "unique_digest", "uniqueness_config"])
 
 _newer = runs.alias("newer_runs")
@@ -51,8 +51,8 @@ class Adoption(NamedTuple):
 
     batch: str
     run_id: str
-    is_intermediate: bool
-    """Whether the member is a chain link before the last. The run's own tags describe another dispatch."""
+    is_intermediate: bool | None
+    """Whether the member is a chain link before the last. The run's own column describes another dispatch."""
 
 
 def is_superseded(row: Row) -> bool:
@@ -216,13 +216,12 @@ def transfer_relations(context: StoreContext, connection: Connection, successors
     if failed := [old for old, _ in successors if old["state"] in REOPENABLE]:
         reopen_batches(connection, failed)
         restore_dependents(connection, failed, context.now(connection))
-    without_batch = select(runs.c.id, runs.c.tags).where(runs.c.batch.is_(None))
+    without_batch = select(runs.c.id).where(runs.c.batch.is_(None))
     free = context.fetch_by_id(connection, without_batch, (new for old, new in successors if old["batch"]), lock=True)
     # A run can be in only one batch, so `substitute` makes the batches of the other runs adopt it.
     joined = {new_id: old for old, new_id in reversed(successors) if old["batch"] and new_id in free}
     memberships = {
-        new_id: {"batch": old["batch"], "tags": inherit_intermediate_tag(free[new_id], old)}
-        for new_id, old in joined.items()
+        new_id: {"batch": old["batch"], "is_intermediate": old["is_intermediate"]} for new_id, old in joined.items()
     }
     update_runs(connection, memberships)
     remaining = [({**old, "batch": None} if joined.get(new_id) is old else old, new_id) for old, new_id in successors]
@@ -237,9 +236,9 @@ def substitute(context: StoreContext, connection: Connection, successors: Sequen
     if not successors:
         return
     new_ids = {old["id"]: new_id for old, new_id in successors}
-    cleared = {"error_group": None, "batch": None}
+    cleared = {"error_group": None, "batch": None, "is_intermediate": None}
     update_runs(connection, {old_id: {"replayed_as": new_id, **cleared} for old_id, new_id in new_ids.items()})
-    adoptions = [Adoption(old["batch"], new_id, is_intermediate(old)) for old, new_id in successors if old["batch"]]
+    adoptions = [Adoption(old["batch"], new_id, old["is_intermediate"]) for old, new_id in successors if old["batch"]]
     add_to_batches(context, connection, adoptions)
     dependents = find_dependents(connection, {*new_ids, *new_ids.values()})
     inheriting = (new_id for old_id, new_id in new_ids.items() if dependents[old_id])

@@ -43,7 +43,7 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.search.history import fetch_manual_retries
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, digest_at, envelope_to_row
-from actorjobs._store.sql.rows import Row, inherit_intermediate_tag, row_to_envelope
+from actorjobs._store.sql.rows import Row, row_to_envelope
 from actorjobs._store.versions.keys import fetch_holders
 from actorjobs.errors import PayloadInvalid
 
@@ -53,6 +53,7 @@ PRESERVED_COLUMNS = (
     "id",
     "tenant",
     "batch",
+    "is_intermediate",
     "idempotency_key",
     "key_expires_at",
     "fingerprint",
@@ -66,7 +67,7 @@ attempt that may still be running.
 OVERDUE_COLUMNS = ("state", "expires_at", "inserted_at")
 """The columns that `release_overdue` reads."""
 _REPLACED_COLUMNS = (
-    *("attempt", "seq", "traceparent", "first_inserted_at", "tags"),
+    *("attempt", "seq", "traceparent", "first_inserted_at"),
     *("payload", "constructor_args", "version", "deduplication_key"),
     *OVERDUE_COLUMNS,
 )
@@ -165,7 +166,6 @@ def _build_replacement(duplicate: Row, new: NewRun, now: datetime) -> dict[str, 
         name: value for name, value in add_timestamps(new, now, lambda at: at).items() if name not in PRESERVED_COLUMNS
     }
     content |= dict.fromkeys(("result", "progress", "progress_at", "checkpoint", "cancel_requested_at", "reason"))
-    content["tags"] = inherit_intermediate_tag(content, duplicate)
     if _has_same_arguments(duplicate, new[1]):
         content["deduplication_key"] = duplicate["deduplication_key"]
     elif content["deduplication_key"] is None:

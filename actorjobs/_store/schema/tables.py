@@ -45,7 +45,7 @@ from actorjobs._store.schema.columns import (
     Uuid,
 )
 
-HEAD = "0010"
+HEAD = "0011"
 """The schema version that this release requires."""
 
 VERSION_TABLE = "actorjobs_schema"
@@ -257,6 +257,7 @@ runs = Table(
     Column("expires_in", Double),  # A reschedule needs it to move `expires_at`.
     Column("canceled_with", Uuid),  # The run or batch whose end canceled this dependent. Its retry restores this run.
     Column("superseded_attempt", Integer),  # The attempt during which a newer duplicate started.
+    Column("is_intermediate", Flag),  # True for a chain link in `batch` before the last. Ignored without a batch.
 )
 
 

@@ -92,11 +92,19 @@ class Scan:
     """A time-limited search for matching runs, in ID order."""
 
     def __init__(
-        self, context: StoreContext, where: RunFilter, *, oldest_first: bool, omit_large: bool = False
+        self,
+        context: StoreContext,
+        where: RunFilter,
+        *,
+        oldest_first: bool,
+        omit_large: bool = False,
+        intermediate: bool = True,
     ) -> None:
         where = with_implied_states(where)
         self._context = context
         self._matches = build_condition(context, where)
+        if not intermediate:
+            self._matches &= runs.c.is_intermediate.is_not(True)
         self._where = where
         self._runs = context.listed_runs if omit_large else select(runs)
         self._oldest_first = oldest_first

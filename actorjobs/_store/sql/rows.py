@@ -29,7 +29,6 @@ from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.journal import Entry, MessageState, StepKind, StepState
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import (
-    INTERMEDIATE_TAG,
     Attempt,
     BatchState,
     Envelope,
@@ -412,19 +411,6 @@ def follow_links(rows: Mapping[str, Row], run: Row | None, link: str) -> dict[st
     return found
 
 
-def is_intermediate(row: Row) -> bool:
-    """Return `True` if the run is a chain link in a batch, but not the last link."""
-    return INTERMEDIATE_TAG in (read_json_column(row, "tags", list, []) or ())
-
-
-def inherit_intermediate_tag(row: Row, predecessor: Row) -> str | None:
-    """Return the `tags` column of a run that takes the place of another run in its batch."""
-    tags = [tag for tag in read_json_column(row, "tags", list, []) or () if tag != INTERMEDIATE_TAG]
-    if is_intermediate(predecessor):
-        tags.append(INTERMEDIATE_TAG)
-    return orjson.dumps(tags).decode() if tags else None
-
-
 def from_json(text: str | None) -> Any:
     return None if text is None else decode(text)
 
@@ -489,6 +475,7 @@ _NOT_REPLAYED = {
     "expires_in",
     "partition_key",
     "batch",
+    "is_intermediate",
     "idempotency_key",
     "deduplication_key",
     "replay_of",

@@ -35,7 +35,13 @@ INVALID_HEADERS: dict[str, list[object]] = {
     "actorjobs-job": ["", "not a job name", [SECRET]],
     "actorjobs-tenant": [SECRET],
     "actorjobs-run-id": [SECRET, 7],
-    "actorjobs-options": [SECRET, "[]", f'{{"script": "{SECRET}"}}', f'{{"timeout": "{SECRET}"}}'],
+    "actorjobs-options": [
+        SECRET,
+        "[]",
+        '{"is_intermediate": true}',
+        f'{{"script": "{SECRET}"}}',
+        f'{{"timeout": "{SECRET}"}}',
+    ],
 }
 
 

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import orjson
 from sqlalchemy import (
     BigInteger,
+    Boolean,
     ColumnElement,
     Connection,
     Double,
@@ -150,7 +151,14 @@ def direct_connection_query(driver_connection: Any, values: str) -> str:
     return f"SELECT {values} WHERE pg_backend_pid() = {driver_connection.get_server_pid()}"
 
 
-_SQL_TYPES = {UtcDateTime: "timestamptz", Uuid: "uuid", BigInteger: "int8", Integer: "int", Double: "float8"}
+_SQL_TYPES = {
+    UtcDateTime: "timestamptz",
+    Uuid: "uuid",
+    BigInteger: "int8",
+    Integer: "int",
+    Double: "float8",
+    Boolean: "bool",
+}
 """The SQL type of each column type other than text. A subclass precedes its base class."""
 
 
