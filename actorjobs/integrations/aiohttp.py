@@ -59,8 +59,8 @@ def cleanup_ctx(
 async def trace_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Add the runs that a request dispatches to the trace in its `traceparent` header.
 
-    Use this if the application has no OpenTelemetry instrumentation. It has no effect
-    in an instrumented request.
+    The runs also get the request's baggage. Keep this middleware if you use
+    OpenTelemetry's aiohttp instrumentation, which continues the trace but ignores baggage.
 
     Args:
         request: The incoming request.

@@ -86,7 +86,8 @@ class TraceMiddleware:
     """ASGI middleware that adds dispatched runs to the request's trace.
 
     The trace comes from the `traceparent` header. Use this if the application has no
-    OpenTelemetry instrumentation. It has no effect in an instrumented request.
+    OpenTelemetry instrumentation. In an instrumented request, it only reads the baggage
+    if the instrumentation has not.
 
     Args:
         app: The ASGI application to wrap.

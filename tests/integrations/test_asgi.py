@@ -123,7 +123,7 @@ async def test_current_span_is_not_replaced(make_runtime: MakeRuntime) -> None:
     headers = {"traceparent": TRACEPARENT, "baggage": "customer=7"}
     for middleware, expected in (
         ([TraceMiddleware], (int(TRACE, 16), "7")),
-        ([Instrumentation, TraceMiddleware], (7, None)),
+        ([Instrumentation, TraceMiddleware], (7, "7")),
     ):
         app = Starlette(routes=[Route("/", endpoint)], middleware=[Middleware(cls) for cls in middleware])
         async with make_client(app) as http:

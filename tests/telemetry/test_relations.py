@@ -182,6 +182,24 @@ async def test_baggage_is_propagated_unless_too_large(traces: Traces, sqlite_url
     assert [entries for _trace_id, entries in SEEN] == [{"plan": "gold"}, {"plan": "gold"}, {}]
 
 
+@pytest.mark.parametrize(("current", "expected"), [(None, "gold"), ("silver", "silver")])
+async def test_instrumented_request_keeps_its_span_and_gets_missing_baggage(
+    traces: Traces, sqlite_url: str, current: str | None, expected: str
+) -> None:
+    async with traces.runtime(sqlite_url, pay):
+        token = context.attach(context.Context() if current is None else baggage.set_baggage("plan", current))
+        with traces.provider.get_tracer("web").start_as_current_span("request") as request:
+            with within_trace_of({"traceparent": TRACEPARENT, "baggage": "plan=gold"}):
+                assert trace.get_current_span() is request
+                run = await pay.dispatch(Order())
+            assert baggage.get_baggage("plan") == current
+        context.detach(token)
+        await run.result(timeout=60)
+    [(trace_id, entries)] = SEEN
+    assert trace_id == f"{request.get_span_context().trace_id:032x}"
+    assert entries == {"plan": expected}
+
+
 async def test_only_traced_payload_fields_become_attributes(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, pay, export):
         await (await pay.dispatch(Order())).result(timeout=60)

@@ -145,11 +145,12 @@ def attach_context(headers: Mapping[str, str]) -> None:
 def within_trace_of(headers: Mapping[str, str]) -> Generator[None]:
     """Make the dispatches in the block part of the trace in a request's headers.
 
-    Header names must be lowercase. If a span is already current, this does nothing,
-    because an instrumentation has read the headers.
+    Header names must be lowercase. If a span is already current, an instrumentation
+    has continued the trace, so only the baggage is read.
     """
     if read_span_context(trace.get_current_span()).is_valid:
-        yield
+        with _within_baggage_of(headers):
+            yield
         return
     if not headers:  # Skip the cost of the propagators.
         with dispatching_in({}):
@@ -171,6 +172,26 @@ def within_trace_of(headers: Mapping[str, str]) -> Generator[None]:
     try:
         with dispatching_in(fields):
             yield
+    finally:
+        context.detach(token)
+
+
+@contextmanager
+def _within_baggage_of(headers: Mapping[str, str]) -> Generator[None]:
+    """Make a request's baggage current in the block, unless there already is baggage.
+
+    OpenTelemetry's aiohttp instrumentation reads only the parent span from the headers.
+    """
+    entries = baggage.get_all(_extract(headers, Context()))
+    if not entries or baggage.get_all():
+        yield
+        return
+    with_baggage = context.get_current()
+    for name, value in entries.items():
+        with_baggage = baggage.set_baggage(name, value, with_baggage)
+    token = context.attach(with_baggage)
+    try:
+        yield
     finally:
         context.detach(token)
 
