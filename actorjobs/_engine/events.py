@@ -7,6 +7,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -27,6 +28,7 @@ from actorjobs._store.records import RunSummary, to_observation
 from actorjobs._support.clock import Clock
 from actorjobs._support.text import blank_unprintable
 from actorjobs.errors import Cancel
+from actorjobs.telemetry._tracing.propagation import attach_context
 
 logger = logging.getLogger("actorjobs.runtime")
 attempt_logger = logging.getLogger("actorjobs.attempts")
@@ -215,7 +217,7 @@ def _log_attempt(settlement: Settlement, state: RunState | None) -> None:
         summary += " (another worker owns the run)"
     elif state is not RunState.SUCCEEDED:
         summary += f" (the run {describe_state(state)})"
-    attempt_logger.handle(_build_record(attempt_logger, logging.INFO, settlement, summary))
+    _emit(attempt_logger, _build_record(attempt_logger, logging.INFO, settlement, summary), settlement)
 
 
 def _log_failure(settlement: Settlement, error: ErrorInfo, state: RunState, logged: set[str]) -> bool:
@@ -242,8 +244,16 @@ def _log_failure(settlement: Settlement, error: ErrorInfo, state: RunState, logg
             logged.clear()
         logged.add(frames)
         record.exc_text = error.stack.rstrip()
-    logger.handle(record)
+    _emit(logger, record, settlement)
     return True
+
+
+def _emit(target: logging.Logger, record: logging.LogRecord, settlement: Settlement) -> None:
+    """Emit a record in its attempt's span, from which OpenTelemetry takes the trace ID."""
+    variables = copy_context()
+    if settlement.traceparent is not None:
+        variables.run(attach_context, {"traceparent": settlement.traceparent})
+    variables.run(target.handle, record)
 
 
 def _describe_outcome(settlement: Settlement) -> str:

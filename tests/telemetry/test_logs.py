@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from opentelemetry import trace
 
 import actorjobs as aj
 from actorjobs.telemetry.logs import AttemptFilter, JsonFormatter, TextFormatter
@@ -99,6 +100,27 @@ async def test_failure_log_identifies_the_attempt(traces: Traces, sqlite_url: st
     assert (line["run_id"], line["attempt"], line["span_id"]) == (run.id, 1, attempt.span_id)
     assert (line["job"], line["tenant"], line["trace_id"]) == ("chatty", "acme", attempt.trace_id)
     assert "two lines" in line["message"]
+
+
+@pytest.mark.parametrize(("fails", "logger_name"), [(True, "actorjobs.runtime"), (False, "actorjobs.attempts")])
+async def test_outcome_is_logged_in_the_span_of_its_attempt(
+    traces: Traces, sqlite_url: str, caplog: pytest.LogCaptureFixture, fails: bool, logger_name: str
+) -> None:
+    spans: list[tuple[str, str]] = []
+
+    def record_current_span(record: logging.LogRecord) -> bool:
+        if record.name == logger_name:
+            current = trace.get_current_span().get_span_context()
+            spans.append((f"{current.trace_id:032x}", f"{current.span_id:016x}"))
+        return True
+
+    caplog.set_level(logging.INFO, "actorjobs.attempts")
+    with caplog.filtering(record_current_span):
+        async with traces.runtime(sqlite_url, chatty) as runtime:
+            run = await chatty.dispatch(fails)
+            await runtime.runs.wait(run.id, timeout=60)
+            [attempt] = await runtime.runs.attempts(run.id)
+    assert spans == [(attempt.trace_id, attempt.span_id)]
 
 
 def _record(message: str, *arguments: object, error: BaseException | None = None, **extra: Any) -> logging.LogRecord:
