@@ -117,15 +117,17 @@ def configure_child(service_name: str) -> Telemetry:
     return _set_up(lambda: _set_up_traces(service_name))
 
 
-def append_pid_to_instance_id() -> None:
-    """Make a `service.instance.id` that was inherited from a supervisor unique.
+def build_instance_variables() -> dict[str, str]:
+    """Return environment variables that make a configured `service.instance.id` unique.
 
-    Processes that share an ID would overwrite each other's series.
+    Processes that share an ID would overwrite each other's series. The parent must set
+    the variables, because `opentelemetry-instrument` reads them as the interpreter starts.
     """
     attributes = os.environ.get("OTEL_RESOURCE_ATTRIBUTES")
-    if attributes:
-        pattern = r"(^|,)\s*service\.instance\.id\s*=[^,]*[^,\s]"
-        os.environ["OTEL_RESOURCE_ATTRIBUTES"] = re.sub(pattern, rf"\g<0>:{os.getpid()}", attributes)
+    if not attributes:
+        return {}
+    pattern = r"(^|,)\s*service\.instance\.id\s*=[^,]*[^,\s]"
+    return {"OTEL_RESOURCE_ATTRIBUTES": re.sub(pattern, rf"\g<0>:{secrets.token_hex(4)}", attributes)}
 
 
 def current_service_name() -> str | None:

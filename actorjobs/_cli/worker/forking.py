@@ -18,7 +18,7 @@ from typing import Final
 
 from anyio import CapacityLimiter
 
-from actorjobs._cli.worker.process import CHILD_VARIABLE, COMMAND, FORCE_STOP, OVER_MEMORY, run_on_uvloop
+from actorjobs._cli.worker.process import COMMAND, FORCE_STOP, OVER_MEMORY, build_child_variables, run_on_uvloop
 from actorjobs._compat.processes import clear_exit_handlers
 from actorjobs._isolation.forking import reseed_numpy
 from actorjobs._runtime.broker import open_notifier
@@ -116,7 +116,7 @@ class Parent:
         pipes = [fd for pipe in self.pipes for fd in (pipe.reader, pipe.writer)]
         for fd in {*pipes, self._wakeup_reader, self._wakeup_writer} - {_STDIN}:
             os.close(fd)
-        os.environ[CHILD_VARIABLE] = "1"
+        os.environ.update(build_child_variables())
         clear_exit_handlers()
         reseed_numpy()
         # Ctrl+C in a terminal signals the whole process group. Only the parent should get it and forward it.
@@ -127,7 +127,7 @@ class Parent:
         # os.posix_spawn cannot start a session if Python was built for an old glibc, as on conda-forge.
         process = subprocess.Popen(
             [*COMMAND, *arguments],
-            env=os.environ | {CHILD_VARIABLE: "1"},
+            env=os.environ | build_child_variables(),
             stdin=self.pipes[index].reader,
             start_new_session=True,
         )

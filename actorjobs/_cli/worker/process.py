@@ -39,7 +39,7 @@ from actorjobs._worker.recovery.lease import Lease
 from actorjobs._worker.subprocesses import stop_subprocesses
 from actorjobs.errors import InvalidOption, StoreUnavailable
 from actorjobs.telemetry._metrics.prometheus import MetricsServer
-from actorjobs.telemetry.setup import Telemetry, append_pid_to_instance_id, configure, is_disabled
+from actorjobs.telemetry.setup import Telemetry, build_instance_variables, configure, is_disabled
 
 if TYPE_CHECKING or platform.CAN_FORK:
     from actorjobs._isolation.parent.fork_server import prefork  # type: ignore[attr-defined, unused-ignore]
@@ -122,6 +122,11 @@ def run_worker(runtime: Runtime, options: WorkerOptions) -> int:
         return _run_worker(runtime, options, notifier, take_parent_pipe())
 
 
+def build_child_variables() -> dict[str, str]:
+    """Return the environment variables that a parent sets for a new worker process."""
+    return {CHILD_VARIABLE: "1", **build_instance_variables()}
+
+
 def take_parent_pipe() -> int | None:
     """Move the parent's pipe off standard input, where subprocesses would read from it."""
     if not os.environ.pop(CHILD_VARIABLE, None):
@@ -137,8 +142,6 @@ def _run_worker(runtime: Runtime, options: WorkerOptions, notifier: SystemdNotif
     server = None if options.metrics_port is None else MetricsServer(port=options.metrics_port)
     if server is not None and is_disabled():
         logger.warning("--metrics-port will serve no metrics because OTEL_SDK_DISABLED=true")
-    if parent_pipe is not None:
-        append_pid_to_instance_id()
     telemetry = configure(service_name=options.service_name, readers=[] if server is None else [server.start()])
     try:
         status = run_on_uvloop(_WorkerProcess(runtime, options, telemetry, notifier).run(parent_pipe))

@@ -17,7 +17,7 @@ from pathlib import Path
 # The annotation of awatch's unused stop_event parameter refers to a library that is not installed.
 from watchfiles import Change, DefaultFilter, awatch  # pyright: ignore[reportUnknownVariableType]
 
-from actorjobs._cli.worker.process import CHILD_VARIABLE, COMMAND, FORCE_STOP, exit_status
+from actorjobs._cli.worker.process import COMMAND, FORCE_STOP, build_child_variables, exit_status
 from actorjobs._support import platform
 from actorjobs._tasks import start_task
 from actorjobs.errors import InvalidOption
@@ -133,7 +133,7 @@ async def _start_child(arguments: Sequence[str]) -> asyncio.subprocess.Process:
         *COMMAND,
         *arguments,
         stdin=asyncio.subprocess.PIPE,
-        env=os.environ | {CHILD_VARIABLE: "1"},
+        env=os.environ | build_child_variables(),
         # Ctrl+C in a terminal signals the whole process group. Only the parent should get it and forward it.
         start_new_session=True,
         creationflags=platform.NEW_PROCESS_GROUP,
