@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import socket
+import sys
 import threading
 from typing import TYPE_CHECKING
+
+from opentelemetry.metrics import get_meter_provider
 
 from actorjobs._support.platform import listen_on_all_interfaces
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry._metrics.instruments import get_meters
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from wsgiref.simple_server import WSGIServer
     from wsgiref.types import WSGIApplication
 
@@ -28,21 +32,21 @@ class MetricsServer:
         self._serving: tuple[WSGIServer, threading.Thread] | None = None
 
     def start(self) -> MetricReader:
-        """Start the server, and return the reader to pass to a meter provider.
+        """Start the server, and return its metric reader.
+
+        If the process already has a meter provider, as under `opentelemetry-instrument`,
+        the reader is added to that provider. Otherwise, pass it to a new provider.
 
         Raises:
             InvalidOption: The port is unavailable, the `otel` extra is missing, or the
-                process already has a meter provider.
+                reader cannot be added to the existing meter provider.
         """
+        add_reader = _find_add_reader()  # This must precede the import of the exporter.
         try:
             from opentelemetry.exporter.prometheus import PrometheusMetricReader
             from prometheus_client import make_wsgi_app  # pyright: ignore[reportUnknownVariableType]
         except ModuleNotFoundError as error:
             raise InvalidOption(f"Prometheus metrics require {error.name}. Install actorjobs[otel].") from None
-        if get_meters(None) is not None:
-            raise InvalidOption(
-                "This process already has a meter provider. Add a Prometheus reader to it, and omit the metrics port."
-            )
         try:
             listener = listen_on_all_interfaces(self.port)
         except OSError as error:
@@ -53,7 +57,10 @@ class MetricsServer:
         self._serving = server, thread
         # The reader uses the global registry, so the application's own
         # `prometheus_client` metrics are served too.
-        return PrometheusMetricReader()
+        reader = PrometheusMetricReader()
+        if add_reader is not None:
+            add_reader(reader)
+        return reader
 
     def stop(self) -> None:
         if self._serving is not None:
@@ -62,6 +69,28 @@ class MetricsServer:
             server.shutdown()
             server.server_close()
             thread.join(1.0)
+
+
+def _find_add_reader() -> Callable[[MetricReader], None] | None:
+    """Return the global provider's `add_metric_reader`, or `None` without a provider."""
+    if get_meters(None) is None:
+        return None
+    # A second Prometheus reader would duplicate every series, and a provider does not list its readers.
+    if "opentelemetry.exporter.prometheus" in sys.modules:
+        raise InvalidOption(
+            "--metrics-port must be the only Prometheus exporter, but this process already has a meter provider and "
+            "has imported opentelemetry.exporter.prometheus. Remove that exporter from your application or from "
+            "OTEL_METRICS_EXPORTER, or omit --metrics-port."
+        )
+    provider = get_meter_provider()
+    add_reader: Callable[[MetricReader], None] | None = getattr(provider, "add_metric_reader", None)
+    if add_reader is None:
+        raise InvalidOption(
+            "--metrics-port requires a meter provider with add_metric_reader(), but this process's "
+            f"{type(provider).__name__} has no such method. Use the provider of opentelemetry-sdk 1.43 or later, or "
+            "configure your provider with a Prometheus reader and omit --metrics-port."
+        )
+    return add_reader
 
 
 def _create_server(listener: socket.socket, app: WSGIApplication) -> WSGIServer:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 
 import pytest
 from opentelemetry.sdk.metrics import MeterProvider
@@ -14,7 +16,28 @@ from actorjobs.telemetry._metrics.catalog import METRICS, RETRIES
 from actorjobs.telemetry._metrics.instruments import get_meters
 from tests.support.ports import free_port, list_loopback_hosts
 from tests.telemetry.support import promql
+from tests.telemetry.support.prometheus import ROOT, fetch
+
+WITH_PROVIDER = """
+import sys
+
+from opentelemetry import metrics
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+
+from actorjobs.telemetry._metrics.catalog import RETRIES
+from actorjobs.telemetry._metrics.instruments import get_meters
+from actorjobs.telemetry._metrics.prometheus import MetricsServer
 from tests.telemetry.support.prometheus import fetch
+
+reader = InMemoryMetricReader()
+metrics.set_meter_provider(MeterProvider([reader]))
+server = MetricsServer(port=int(sys.argv[1]))
+server.start()
+get_meters(None).count(RETRIES, ("work", "test:work"), 3)
+assert fetch(f"http://127.0.0.1:{server.port}/metrics").count("actorjobs_retries_total{") == 1
+assert "actorjobs.retries" in reader.get_metrics_data().to_json()
+"""
 
 
 def test_port_in_use_raises_a_clear_error() -> None:
@@ -24,11 +47,29 @@ def test_port_in_use_raises_a_clear_error() -> None:
             metrics_prometheus.MetricsServer(port=port).start()
 
 
-def test_existing_meter_provider_is_not_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.skipif(not hasattr(MeterProvider, "add_metric_reader"), reason="needs opentelemetry-sdk 1.43")
+def test_existing_meter_provider_is_served_and_keeps_its_readers() -> None:
+    # In this process, other tests have imported the Prometheus exporter.
+    subprocess.run([sys.executable, "-c", WITH_PROVIDER, str(free_port())], cwd=ROOT, check=True)
+
+
+def test_meter_provider_that_cannot_add_a_reader_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("opentelemetry.metrics._internal._METER_PROVIDER", MeterProvider())
+    monkeypatch.delattr(MeterProvider, "add_metric_reader", raising=False)
+    monkeypatch.delitem(sys.modules, "opentelemetry.exporter.prometheus", raising=False)
+    with pytest.raises(InvalidOption, match=r"opentelemetry-sdk 1\.43 or later"):
+        metrics_prometheus.MetricsServer(port=free_port()).start()
+
+
+def test_second_prometheus_exporter_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    from opentelemetry.exporter.prometheus import PrometheusMetricReader
+
+    provider = MeterProvider(metric_readers=[PrometheusMetricReader()])
+    monkeypatch.setattr("opentelemetry.metrics._internal._METER_PROVIDER", provider)
     port = free_port()
-    with pytest.raises(InvalidOption, match="has a meter provider"):
+    with pytest.raises(InvalidOption, match="must be the only Prometheus exporter"):
         metrics_prometheus.MetricsServer(port=port).start()
+    provider.shutdown()
     with pytest.raises(OSError, match="refused"):
         fetch(f"http://127.0.0.1:{port}/metrics")
 
