@@ -1,4 +1,4 @@
-"""Run `rotel`, an OTLP collector that prints the spans or metrics that it receives."""
+"""Run `rotel`, an OTLP collector that prints the spans, metrics or logs that it receives."""
 
 from __future__ import annotations
 
@@ -31,18 +31,30 @@ class Received:
     links: list[str] = field(default_factory=list[str])
 
 
+@dataclass
+class ReceivedLog:
+    """A log record that the receiver printed."""
+
+    body: str
+    trace_id: str
+    span_id: str
+
+
 class Receiver:
-    """A receiver that accepts spans and metrics over gRPC and HTTP."""
+    """A receiver that accepts spans, metrics and logs over gRPC and HTTP."""
 
     def __init__(self, log: Path, ports: dict[str, int]) -> None:
         self._log = log
         self._ports = ports
 
+    def url(self, protocol: str) -> str:
+        return f"http://127.0.0.1:{self._ports[protocol]}"
+
     def variables(self, protocol: str, *, metrics: bool = False) -> dict[str, str]:
         """Return the environment variables that make an SDK export to this receiver."""
         return {
             "OTEL_EXPORTER_OTLP_PROTOCOL": protocol,
-            "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{self._ports[protocol]}",
+            "OTEL_EXPORTER_OTLP_ENDPOINT": self.url(protocol),
             "OTEL_METRICS_EXPORTER": "otlp" if metrics else "none",
         }
 
@@ -51,6 +63,18 @@ class Receiver:
         """The names of the received metrics."""
         parts = self._log.read_text().split("ResourceMetrics #")[1:]
         return {name for part in parts for name in re.findall(r"-> Name: ([\w.]+)", part)}
+
+    def find_instance_ids(self, metric: str) -> set[str]:
+        """Return the `service.instance.id` of each process that has exported a metric."""
+        parts = [part for part in self._log.read_text().split("ResourceMetrics #") if f"-> Name: {metric}\n" in part]
+        return {name for part in parts for name in re.findall(r"-> service\.instance\.id: Str\((.*)\)", part)}
+
+    @property
+    def logs(self) -> list[ReceivedLog]:
+        pattern = r"^Body: Str\((.*?)\)$.*?^ +Trace ID +: ?(\w*)\n +Span ID +: ?(\w*)"
+        parts = self._log.read_text().split("LogRecord #")[1:]
+        matches = (re.search(pattern, part, re.MULTILINE | re.DOTALL) for part in parts)
+        return [ReceivedLog(*match.groups()) for match in matches if match is not None]
 
     @property
     def spans(self) -> list[Received]:
@@ -66,7 +90,7 @@ def program() -> Path | None:
 
 @contextmanager
 def receiving(directory: Path, signal_name: str = "traces") -> Iterator[Receiver]:
-    """Run a receiver on free ports that prints either "traces" or "metrics"."""
+    """Run a receiver on free ports that prints "traces", "metrics" or "logs"."""
     ports = {"grpc": free_port(), "http/protobuf": free_port()}
     log = directory / "rotel.log"
     agent = program()
