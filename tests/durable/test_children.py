@@ -530,6 +530,36 @@ async def test_cancel_with_children_passes_through_finished_runs(runtime: aj.Run
     assert [run.state for run in await runtime.runs.list(job=work.name)] == ["canceled"]
 
 
+@aj.job("children:relay")
+async def relay(label: str) -> None:
+    await work.options(delay=100).dispatch(label)
+
+
+@pytest.mark.parametrize("force", [False, True], ids=["cancel", "force"])
+async def test_second_cancel_with_children_spares_the_runs_of_a_compensation(
+    sqlite_url: str, clock: aj.VirtualClock, force: bool
+) -> None:
+    async def start_refunds() -> list[str]:
+        return [(await job.dispatch(job.name)).id for job in (work.options(delay=100), relay)]
+
+    async def saga(ctx: aj.DurableContext) -> None:
+        await ctx.dispatch("ship", work.options(delay=DAY), "ship")
+        try:
+            await ctx.sleep("pause", DAY)
+        except aj.RunCanceled:
+            for run_id in await ctx.compensate("refund", start_refunds):
+                await ctx.wait_for(work.handle(run_id))
+            raise
+
+    async with aj.Runtime(store=sqlite_url, jobs=[*JOBS, relay], clock=clock):
+        run = await start(clock, saga)
+        await run.cancel(children=True)
+        await clock.advance(5)
+        await run.cancel(children=True, force=force)
+        await clock.advance(days=2)
+    assert sorted(done) == [relay.name, work.name]
+
+
 async def test_nothing_is_canceled_if_policy_protects_a_child(sqlite_url: str, clock: aj.VirtualClock) -> None:
     class ProtectWork:
         def allows(self, access: aj.types.Access) -> bool:

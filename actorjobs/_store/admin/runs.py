@@ -31,6 +31,7 @@ from actorjobs._store.context import Repository, StoreContext, delete_runs, read
 from actorjobs._store.dependencies.batches import count_deleted, find_callback_inputs, seal_abandoned_batches
 from actorjobs._store.dependencies.graph import is_needed
 from actorjobs._store.dependencies.successors import transfer_relations
+from actorjobs._store.durable.compensations import find_cancelable_children
 from actorjobs._store.durable.rewind import (
     check_retries,
     end_timers,
@@ -45,7 +46,7 @@ from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.limits.positions import POSITION
 from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import RunCounts, RunPage
-from actorjobs._store.schema.bulk import MAX_LIST_SIZE, fetch_among, lock_rows
+from actorjobs._store.schema.bulk import MAX_LIST_SIZE, lock_rows
 from actorjobs._store.schema.columns import among, force_index, has_short_id
 from actorjobs._store.schema.tables import (
     HAS_TENANT_SQL,
@@ -350,12 +351,14 @@ class RunStore(Repository):
 
     @reads
     def list_unfinished_descendants(self, connection: Connection, run_id: str) -> Sequence[str]:
-        """Return the unfinished runs that a run has dispatched at any depth, parents first."""
+        """Return the unfinished runs that a run has dispatched at any depth, parents first.
+
+        The runs of compensations and failure callbacks are omitted, with their descendants.
+        """
         unfinished: list[str] = []
         parents = [run_id]
         seen = {run_id}  # Corrupt rows can form a cycle.
-        query = select(*runs.c["id", "state"]).where(runs.c.namespace == self._context.namespace)
-        while rows := fetch_among(connection, query.where(runs.c.parent.is_not(None)), runs.c.parent, parents):
+        while rows := find_cancelable_children(self._context, connection, parents):
             children = [row for row in rows if row["id"] not in seen]
             parents = [row["id"] for row in children]
             seen.update(parents)

@@ -63,6 +63,7 @@ from actorjobs._store.dependencies.graph import (
     BATCH_SIZE,
     find_dependent_batches,
     find_failed_dependencies,
+    has_pending_callback,
     is_active_parent,
     is_awaited,
 )
@@ -848,7 +849,9 @@ def is_batch_needed() -> ColumnElement[bool]:
 def has_needed_member() -> ColumnElement[bool]:
     """Build the SQL condition that a run in a batch holds a key, or that an outside run needs it."""
     member = runs.alias("member")
-    is_needed = or_(is_awaited(member.c.id), is_holding(member), _has_outside_dependent(member.c.id))
+    is_needed = or_(
+        is_awaited(member.c.id), is_holding(member), _has_outside_dependent(member.c.id), has_pending_callback(member)
+    )
     # If most runs are in no batch, MySQL overestimates the size of a batch and would scan the table.
     query = force_index(select(member.c.id).where(is_needed), member, "actorjobs_runs_batch")
     values = (_BATCH_TEXT, *_CALLBACK_BATCHES)

@@ -14,6 +14,7 @@ from sqlalchemy import (
     Column,
     ColumnElement,
     Connection,
+    FromClause,
     Integer,
     and_,
     bindparam,
@@ -23,6 +24,7 @@ from sqlalchemy import (
     text,
 )
 
+from actorjobs._model.callback_key import CALLBACK_KEY_PREFIX
 from actorjobs._model.run import BLOCKED_UNTIL, BatchState, RunState, parse_batch_id
 from actorjobs._store.schema.bulk import fetch_among
 from actorjobs._store.schema.columns import among, force_index, is_found
@@ -162,6 +164,14 @@ def is_awaited(run_id: ColumnElement[str]) -> ColumnElement[bool]:
     has_reader = is_found(select(waiter.c.id).where(waiter.c.id == waits.c.run_id, may_read))
     query = select(waits.c.run_id).where(waits.c.awaited_id == run_id, has_reader)
     return is_found(force_index(query, waits, "actorjobs_waits_awaited"))
+
+
+def has_pending_callback(table: FromClause = runs) -> ColumnElement[bool]:
+    """Build the SQL condition that an `on_failure` run, or a child's replay, may still read a dead letter."""
+    child = runs.alias("callback")
+    is_callback = child.c.idempotency_key.startswith(CALLBACK_KEY_PREFIX) | child.c.replay_of.is_not(None)
+    query = select(child.c.id).where(child.c.parent == table.c.id, child.c.finished_at.is_(None), is_callback)
+    return (table.c.state == RunState.DEAD_LETTERED.value) & is_found(query)
 
 
 def is_needed() -> ColumnElement[bool]:

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from sqlalchemy import Connection, select
 
+from actorjobs._model.callback_key import is_callback_key
 from actorjobs._model.journal import GENERATED_KEY, EffectKey, StepKind, StepState, step_digest
 from actorjobs._model.run import RunState
 from actorjobs._store.context import StoreContext
@@ -49,6 +50,8 @@ def find_compensated_ancestors(context: StoreContext, connection: Connection, ru
     def find_ancestor(child: Row) -> str | None:
         visited: set[str] = set()
         while child["id"] not in visited and (parent := relatives.get(child["parent"])):
+            if is_callback_key(_find_original(relatives, child)["idempotency_key"]):
+                return None  # A failure callback follows the compensation, which undoes none of its work.
             visited.add(child["id"])
             for run_id in follow_links(relatives, parent, "replayed_as"):
                 if journal := journals.get(run_id):
@@ -73,10 +76,22 @@ def find_compensating_children(
     relatives, journals = _load_relatives(context, connection, children)
     found = defaultdict[str, list[str]](list)
     for child in children:
-        origin = _find_origin(journals[child["parent"]], relatives, child)
-        if origin is not None and _is_compensation(origin):
+        if _is_from_compensation(journals[child["parent"]], relatives, child):
             found[child["parent"]].append(child["id"])
     return found
+
+
+def find_cancelable_children(context: StoreContext, connection: Connection, run_ids: Iterable[str]) -> list[Row]:
+    """Return the children of these runs, except those that compensate or report a failure."""
+    query = _CHILDREN.add_columns(runs.c.state).where(runs.c.namespace == context.namespace)
+    children = fetch_among(connection, query, runs.c.parent, run_ids)
+    relatives, journals = _load_relatives(context, connection, children)
+    return [
+        child
+        for child in children
+        if not is_callback_key(_find_original(relatives, child)["idempotency_key"])
+        and not _is_from_compensation(journals[child["parent"]], relatives, child)
+    ]
 
 
 def _load_relatives(
@@ -96,9 +111,20 @@ def _load_relatives(
     return relatives, journals
 
 
+def _find_original(relatives: Mapping[str, Row], run: Row) -> Row:
+    """Return the first run in a sequence of replays."""
+    *_, original = follow_links(relatives, run, "replay_of").values()
+    return original
+
+
+def _is_from_compensation(journal: Mapping[str, Row], relatives: Mapping[str, Row], child: Row) -> bool:
+    origin = _find_origin(journal, relatives, child)
+    return origin is not None and _is_compensation(origin)
+
+
 def _find_origin(journal: Mapping[str, Row], relatives: Mapping[str, Row], child: Row) -> Row | None:
     """Return the entry that dispatched a child, if the journal has it."""
-    *_, original = follow_links(relatives, child, "replay_of").values()
+    original = _find_original(relatives, child)
     key = original["idempotency_key"] or ""
     if origin := journal.get(EffectKey.parse(key).step):
         return origin
@@ -107,7 +133,7 @@ def _find_origin(journal: Mapping[str, Row], relatives: Mapping[str, Row], child
             recorded = read_json_column(entry, "result", list, [])  # The child's ID, and whether it already existed.
             if recorded and recorded[0] == original["id"]:
                 return entry
-    if key.startswith(GENERATED_KEY):
+    if key.startswith(GENERATED_KEY) or is_callback_key(key):
         return None
     # A key of the caller's own does not name the step, so find the step that was running. A tie favors a compensation.
     created_at = original["inserted_at"]
