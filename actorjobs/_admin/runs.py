@@ -368,7 +368,8 @@ class Runs:
             run_id: The ID of the run.
             reason: An explanation to record with the change.
             children: Whether to also cancel the runs that it has dispatched so far, at
-                any depth. Runs that it dispatches while compensating are not canceled.
+                any depth. The runs that a compensation has dispatched are never canceled,
+                nor are `on_failure` callbacks.
             force: Whether to stop a durable run without letting it compensate, even in
                 the middle of a step. This also releases the `Concurrency` and `Ordered`
                 keys of a run whose code is still running, and dismisses a dead letter

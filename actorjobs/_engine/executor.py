@@ -28,8 +28,9 @@ from actorjobs._jobs.context import Signal, get_internals
 from actorjobs._jobs.definition import Definition
 from actorjobs._model.claims import Claim, PreviousAttempt, Settlement
 from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._model.poison import CONFIRMED_POISON, POISON_THRESHOLD
 from actorjobs._model.retry import sole_error
-from actorjobs._model.run import CancelReason, ErrorInfo, RunState
+from actorjobs._model.run import CancelReason, ErrorInfo, Outcome, RunState
 from actorjobs.errors import (
     ActorJobsError,
     EncryptionKeyMissing,
@@ -53,6 +54,10 @@ LARGE_PAYLOAD_LENGTH = 20_000
 """The payload length, in characters, at which redaction moves to a thread."""
 
 
+class _ConfirmedPoisonError(Exception):
+    """A rescuer without the run's job has left the dead letter to this worker."""
+
+
 @dataclass(frozen=True, slots=True)
 class _UnstartedRun:
     """A claimed run that is waiting to start. See `Executor.watch_cancellation`."""
@@ -69,6 +74,8 @@ class Executor:
     services: Services
     settle: Callable[[Settlement], asyncio.Future[RunState | None]]
     """A function that records the settlement of an attempt."""
+    amend: Callable[[Settlement], Settlement]
+    """A function that adds the data of features to a settlement."""
     new_context: ContextFactory
     variables: contextvars.Context
     """The context variables that each handler and each application's actor starts with."""
@@ -157,7 +164,7 @@ class Executor:
         settlement = await attempt.settlement(result)
         if attempt.span is not None:
             attempt.span.end(settlement)
-        return settlement
+        return self.amend(settlement)
 
     def select_runner(self, definition: Definition, slot: Slot) -> Runner:
         wants_isolation = definition.isolation is not None or slot.is_isolated
@@ -171,8 +178,12 @@ class Executor:
         Raises:
             EncryptionKeyMissing: The store could not decrypt the claim.
             UnknownJob: The job is not registered.
+            _ConfirmedPoisonError: The handler must not be called again.
         """
         claim = attempt.claim
+        if claim.lost_attempts >= CONFIRMED_POISON:
+            attempt.counters = replace(claim, lost_attempts=POISON_THRESHOLD - 1)  # This attempt repeats the last loss.
+            raise _ConfirmedPoisonError
         check_decrypted(claim.payload, claim.checkpoint, claim.constructor_args, claim.meta)
         definition = self.services.registry.jobs[claim.job]
         runner = self.select_runner(definition, attempt.slot)
@@ -303,6 +314,9 @@ class Executor:
 
 def classify_internal_error(claim: Claim, error: Exception) -> AttemptResult:
     """Return the result of an attempt that failed outside its handler."""
+    if isinstance(error, _ConfirmedPoisonError):
+        message = f"The run has lost {POISON_THRESHOLD} workers in a row, so its handler was not called again."
+        return AttemptResult(outcome=Outcome.LOST, error=ErrorInfo(name="WorkerLost", message=message))
     if isinstance(error, EncryptionKeyMissing | WorkerIncompatible):  # During a deploy, another worker may succeed.
         logger.error("Postponing run %s (%s): %s", claim.run_id, claim.job, error)
         return postponed(error)

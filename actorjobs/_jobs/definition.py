@@ -13,8 +13,10 @@ from actorjobs._codec import TypeCodec, decode, encode
 from actorjobs._imports import import_object
 from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.dispatch.signature import JobSignature, result_codec
+from actorjobs._jobs.failure import Failure
 from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.defaults import JobDefaults, explicit_options
+from actorjobs._jobs.options.foreign import CALLBACK_HINT
 from actorjobs._jobs.options.isolation import Process
 from actorjobs._jobs.options.limits import Limit, Ordered, field_names
 from actorjobs._jobs.options.spec import (
@@ -26,8 +28,10 @@ from actorjobs._jobs.options.spec import (
     check_options,
 )
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
+from actorjobs._model.callback_key import build_callback_key
 from actorjobs._model.retry import Fixed, Retry, override_retry
 from actorjobs._model.run import RAW_VERSION, Envelope
+from actorjobs._model.tracestate import Member, other_members, with_member
 from actorjobs._support.validation import check_fields
 from actorjobs.errors import InvalidOption, PayloadInvalid, describe
 
@@ -72,6 +76,7 @@ class Definition(JobSignature):
         on_lease_loss: Whether the handler is canceled or continues after a lost lease,
             or `None` to use the runtime's setting.
         limits: The job's concurrency limits, rate limits, and circuit breakers.
+        on_failure: The job that runs after each dead letter, or `None`.
         is_async: Whether the handler is a coroutine function.
         is_durable: Whether the handler takes a `DurableContext`.
         constructor: The schema of the arguments of `Job.build`, or `None` if the job
@@ -91,6 +96,7 @@ class Definition(JobSignature):
     chunk: Chunk | None = None
     on_lease_loss: OnLeaseLoss | None = None
     limits: tuple[Limit, ...] = ()
+    on_failure: Definition | None = field(default=None, repr=False)
     is_async: bool
     is_durable: bool = False
     constructor: ParametersPayload | None = field(default=None, repr=False)
@@ -111,6 +117,29 @@ class Definition(JobSignature):
     def timeout_for(self, run: Claim | Envelope) -> float | None:
         """Return the timeout of a run, which its dispatch may have overridden."""
         return self.timeout if run.timeout is None else run.timeout
+
+    def build_callback(
+        self,
+        failure: Failure,
+        *,
+        attempt: int,
+        tenant: str | None,
+        traceparent: str | None,
+        tracestate: str | None,
+        baggage: str | None,
+    ) -> Envelope:
+        """Build this job's run as the `on_failure` of a run with this last attempt, tenant, and trace."""
+        relation = self.declared.get("trace")
+        return Envelope(
+            **self.template,
+            payload=failure.model_dump(),
+            parent=failure.run_id,  # An erasure of the failed run includes its children.
+            idempotency_key=build_callback_key(failure.run_id, attempt),
+            tenant=tenant,
+            traceparent=traceparent,
+            tracestate=other_members(tracestate) if relation is None else with_member(tracestate, Member(relation)),
+            baggage=baggage,
+        )
 
     def decode_payload(
         self, json_text: str, constructor_args_json: str | None = None, *, version: int | None = None
@@ -325,7 +354,28 @@ def define(
     )
     if definition.chunk is not None:
         _check_chunk(definition, definition.chunk)
+    if definition.on_failure is not None:
+        _check_callback(definition.on_failure)
     return definition
+
+
+def _check_callback(callback: Definition) -> None:
+    if callback.payload.codec.annotation is not Failure:
+        raise InvalidOption(
+            f"Expected on_failure to be a job whose payload is a Failure, but {callback.name!r} takes another payload. "
+            f"{CALLBACK_HINT}"
+        )
+    if callback.template.get("unique"):
+        raise InvalidOption(
+            f"The on_failure job {callback.name!r} cannot be unique, because each dead letter needs its own run. "
+            "Remove its unique= option."
+        )
+    try:
+        callback.constructor_args(None)
+    except PayloadInvalid:
+        raise InvalidOption(
+            f"The on_failure job {callback.name!r} cannot require constructor arguments. Give them defaults."
+        ) from None
 
 
 def _check_chunk(definition: Definition, chunk: object) -> None:

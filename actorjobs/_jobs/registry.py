@@ -61,6 +61,9 @@ class Registry:
             raise RegistrationClosed("Jobs must be registered before the pools start. Pass them to Runtime(jobs=...).")
         # Import the modules first, because they may register jobs too.
         added = [definition for job in jobs for definition in _collect_definitions(job)]
+        for definition in added:  # The loop also visits the callbacks that it appends.
+            if definition.on_failure is not None:
+                added.append(definition.on_failure)
         definitions = dict(self.jobs)
         for definition in map(self._configure, added):
             name = definition.name

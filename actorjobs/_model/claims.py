@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from actorjobs._model.lifecycle import WAITING, AttemptCounters, AttemptResult, Decision, Suspension, decide
-from actorjobs._model.run import ErrorInfo, Outcome, parse_span_id, parse_trace_id
+from actorjobs._model.run import Envelope, ErrorInfo, Outcome, parse_span_id, parse_trace_id
 from actorjobs._support.frozen import frozen
 
 
@@ -156,6 +156,8 @@ class Settlement:
         traceparent: The attempt's span, or `None` if the attempt was not traced.
         suspension: The state of a durable handler that will be resumed.
         log: Text to store with the attempt, which the engine does not interpret.
+        callback: The run to create if this settlement dead-letters its run. The engine
+            does not interpret it either.
     """
 
     claim: Claim
@@ -169,6 +171,7 @@ class Settlement:
     traceparent: str | None = None
     suspension: Suspension | None = None
     log: str | None = None
+    callback: Envelope | None = None
 
     @property
     def fence(self) -> Fence:

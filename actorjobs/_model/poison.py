@@ -11,6 +11,8 @@ import orjson
 LOSS_DELAYS = (0.0, 2.0, 300.0, 3600.0)
 """The delay, in seconds, after each consecutive charged loss."""
 POISON_THRESHOLD = len(LOSS_DELAYS) + 1
+CONFIRMED_POISON = POISON_THRESHOLD + 1
+"""The losses that mark a waiting run as poison, so that its next claim dead-letters it."""
 POISON_CANDIDATE_THRESHOLD = 2
 """The losses that make a run a poison candidate. A partial index contains this value."""
 LIFETIME_LOSS_CAP = 20

@@ -50,6 +50,7 @@ from actorjobs._support.clock import Clock, VirtualClock
 from actorjobs._support.framework_hooks import find_test_thread, thread_bridges
 from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs._worker.dependencies import DependencyResolver
+from actorjobs._worker.failure_callbacks import CallbackReporter, attach_callback
 from actorjobs._worker.maintenance.statistics import AttemptCounts
 from actorjobs.config import EMBEDDED, Settings, check_store_is_explicit
 from actorjobs.errors import ActorJobsError, InvalidOption
@@ -256,7 +257,7 @@ class RuntimeSession(Client):
         self._results = results = Results(store, options.clock)
         self._resolver = resolver = DependencyResolver(services)
         self.counts = AttemptCounts(store)
-        services.events.subscribe(results, resolver, self.counts)
+        services.events.subscribe(results, resolver, self.counts, CallbackReporter(services.events))
         self._observers = Observers(options.hooks.observers, options.clock)
         if options.hooks.observers:
             services.events.subscribe(self._observers)
@@ -453,6 +454,7 @@ class RuntimeSession(Client):
         return Executor(
             self.services,
             settle=settle if self._metering is None else self._metering.instrument_settle(settle),
+            amend=partial(attach_callback, self._registry),
             new_context=new_context,
             variables=self.app_context.copy_context(),
             isolated_runner=isolated_runner,

@@ -32,7 +32,7 @@ from actorjobs._store.context import (
     writes,
 )
 from actorjobs._store.dependencies.batches import has_needed_member, is_batch_needed, with_callbacks
-from actorjobs._store.dependencies.graph import is_awaited, is_needed
+from actorjobs._store.dependencies.graph import has_pending_callback, is_awaited, is_needed
 from actorjobs._store.limits.overrides import KEY_RETENTION
 from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.records import RunSummary
@@ -390,7 +390,7 @@ def _default_cohorts(keep: Periods) -> list[_Cohort]:
 def _is_deletable() -> Conditions:
     # Only an operator may give up on a failed run that has dependents or holds a key.
     has_dependents = is_found(select(dependencies.c.depends_on_id).where(dependencies.c.depends_on_id == runs.c.id))
-    return ~has_dependents, ~is_holding(), ~is_needed()
+    return ~has_dependents, ~is_holding(), ~is_needed(), ~has_pending_callback()
 
 
 @cache

@@ -114,6 +114,7 @@ class Store:
         from actorjobs._store.durable.journal import JournalStore, SuspensionHook
         from actorjobs._store.engine.attempts import Attempts
         from actorjobs._store.engine.workers import Workers
+        from actorjobs._store.failure_callbacks import FailureCallbackHook
         from actorjobs._store.lifecycle.supersession import Supersession
         from actorjobs._store.lifecycle.unblocking import DependencyStore
         from actorjobs._store.limits.breakers import BreakerHook
@@ -140,7 +141,13 @@ class Store:
             context,
             user_transactions,
             claimer=claimer,
-            hooks=[BreakerHook(context, key_locks), SuspensionHook(context), LogLimitHook(), HoldHook()],
+            hooks=[
+                BreakerHook(context, key_locks),
+                SuspensionHook(context),
+                LogLimitHook(),
+                HoldHook(),
+                FailureCallbackHook(context),
+            ],
             result_hook=ResultVersionHook(context),
             requeue_policy=Supersession(context),
         )

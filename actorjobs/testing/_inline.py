@@ -19,6 +19,7 @@ from actorjobs._jobs.context import JobContext, get_internals
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import inherited_fields
 from actorjobs._jobs.durable.context import DurableContext, get_journal
+from actorjobs._jobs.failure import Failure
 from actorjobs._model.lifecycle import WAITING, AttemptCounters, AttemptResult, decide
 from actorjobs._model.run import (
     Accepted,
@@ -128,6 +129,7 @@ class InlineDispatcher(BaseDispatcher):
                 async with share_test_transaction():
                     await self._perform(stored)
                 errors += stored.exceptions
+                pending += self._add_callback(stored)
             pending += self._runs.unblock()
         # The error of a child run must not reach its parent's handler.
         if self._runs.is_running(parent := inherited_fields().get("parent", "")):
@@ -138,6 +140,23 @@ class InlineDispatcher(BaseDispatcher):
                     raise error
                 self._on_error(error, job)
         return results
+
+    def _add_callback(self, stored: MemoryRun) -> list[MemoryRun]:
+        """Create the `on_failure` run of a dead letter, if its job has one."""
+        run = stored.run
+        definition = self._find_definition(stored.envelope)
+        if run.state is not RunState.DEAD_LETTERED or definition is None or definition.on_failure is None:
+            return []
+        self._definitions.setdefault(definition.on_failure.name, definition.on_failure)
+        callback = definition.on_failure.build_callback(
+            Failure(run_id=run.id, job=run.job),
+            attempt=run.attempt,
+            tenant=run.tenant,
+            traceparent=run.traceparent,
+            tracestate=stored.envelope.tracestate,
+            baggage=stored.envelope.baggage,
+        )
+        return [self._runs[result.run_id] for result in self._add([callback], None)]
 
     async def _perform(self, stored: MemoryRun) -> None:
         definition = self._find_definition(stored.envelope)

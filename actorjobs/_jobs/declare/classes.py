@@ -149,6 +149,7 @@ class Job(Generic[P, R, C]):
     on_lease_loss: ClassVar[OnLeaseLoss | None] = None
     limits: ClassVar[Limit | Sequence[Limit] | None] = None
     chunk: ClassVar[Chunk | None] = None
+    on_failure: ClassVar[Any] = None
     _definition: ClassVar[Definition] = cast("Definition", _DefinitionAttribute())
 
     def __init_subclass__(cls, **kwargs: Any) -> None:

@@ -14,6 +14,10 @@ SCHEDULE_HINT: Final = (
     "Runtime(schedules=[Schedule('reports:daily', job=build_report, cron='0 8 * * *')])."
 )
 RETRY_HINT: Final = "Use either retry=Retry(attempts=4, backoff=Fixed(0.5)), or retries=3 with retry_delay=0.5."
+CALLBACK_HINT: Final = (
+    "Declare the callback as a job, as in `@job('exports:failed') async def export_failed(failure: aj.Failure)`, "
+    "and set on_failure=export_failed."
+)
 _ERRORS_HINT: Final = "To choose the errors to retry, use retry=Retry(on=ConnectionError) or Retry(never=ValueError)."
 _OUTCOME_HINT: Final = "To react to the outcome of a run, use Runtime(observers=[...])."
 
@@ -70,11 +74,11 @@ FOREIGN_OPTIONS: Final = _index_by_name(
 
 FOREIGN_HOOKS: Final = _index_by_name(
     {
-        _OUTCOME_HINT: (
-            "on_failure",
-            *("failed", "on_error", "on_retry_exhausted", "retries_exhausted", "sidekiq_retries_exhausted"),
-            *("on_success", "on_retry", "on_timeout", "on_stopped"),
+        CALLBACK_HINT: (
+            *("failed", "on_error", "link_error"),
+            *("on_retry_exhausted", "retries_exhausted", "sidekiq_retries_exhausted"),
         ),
+        _OUTCOME_HINT: ("on_success", "on_retry", "on_timeout", "on_stopped"),
         "To run code around each attempt, use Runtime(middleware=[...]).": (
             *("before_start", "after_return", "before_perform", "after_perform", "around_perform"),
             *("pre_execute", "post_execute", "on_job_start", "on_job_end", "after_job_end"),

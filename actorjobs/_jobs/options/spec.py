@@ -16,7 +16,7 @@ from inspect import isfunction
 from typing import Annotated, Any, Final, Literal, Protocol, TypeAlias, TypedDict, cast, get_type_hints
 
 from actorjobs import _codec as codec
-from actorjobs._jobs.options.foreign import FOREIGN_HOOKS, FOREIGN_OPTIONS
+from actorjobs._jobs.options.foreign import CALLBACK_HINT, FOREIGN_HOOKS, FOREIGN_OPTIONS
 from actorjobs._jobs.options.isolation import Isolation, check_isolation
 from actorjobs._jobs.options.limits import Limit, check_limits
 from actorjobs._jobs.options.unique import Unique, check_unique
@@ -234,6 +234,15 @@ def _check_upcast(value: object, name: str) -> Upcast:
     return value
 
 
+def _check_callback(value: object, name: str) -> Any:
+    """Return the definition of a job, which `define` checks further."""
+    definition = getattr(value, "_definition", None)
+    if definition is None:
+        received = "a plain function or method" if isfunction(value) else describe(value)
+        raise InvalidOption(f"Expected {name} to be a job, got {received}. {CALLBACK_HINT}")
+    return definition
+
+
 class _SharedOptions(TypedDict, total=False):
     """The options that both a job and a dispatch can set."""
 
@@ -365,6 +374,12 @@ class JobOptions(_SharedOptions, total=False):
     """
     limits: Annotated[Limit | Sequence[Limit] | None, check_limits]
     """Up to five `Concurrency`, `Rate`, `Breaker`, or `Ordered` limits for all workers."""
+    on_failure: Annotated[Any, _check_callback]
+    """A job that takes a `Failure`. Each dead letter of this job creates one run of it.
+
+    The callback is registered with this job. It cannot be unique, or require constructor
+    arguments.
+    """
 
 
 class EnvelopeOptions(_SharedOptions, total=False):

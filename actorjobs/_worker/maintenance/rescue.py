@@ -16,14 +16,16 @@ from actorjobs._engine.fetcher import Load
 from actorjobs._engine.group_commit import commit_or_bisect
 from actorjobs._engine.services import Services
 from actorjobs._jobs.durable.values import encode_failure
+from actorjobs._jobs.registry import Registry
 from actorjobs._model.claims import Claim, Settlement, release_claim
 from actorjobs._model.lease import LeaseTiming
 from actorjobs._model.lifecycle import AttemptResult, decide
-from actorjobs._model.poison import POISON_THRESHOLD, is_charged, is_reset_by_progress
+from actorjobs._model.poison import CONFIRMED_POISON, POISON_THRESHOLD, is_charged, is_reset_by_progress
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome, RunState
 from actorjobs._store.reports import WorkerInfo
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.store import Store
+from actorjobs._worker.failure_callbacks import attach_callback
 from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
 from actorjobs._worker.recovery.detector import FailureDetector
 from actorjobs._worker.recovery.lease import Lease
@@ -100,6 +102,7 @@ async def _requeue(services: Services, lost: Sequence[Claim], *, count_lost_atte
         settlements = [
             replace(settlement, traceparent=spans[settlement.claim.run_id].traceparent) for settlement in settlements
         ]
+    settlements = [_apply_definition(services.registry, settlement) for settlement in settlements]
     states = await commit_or_bisect(partial(_settle_or_quarantine, services.store), settlements)
     for settlement, state in zip(settlements, states, strict=True):
         if isinstance(state, Exception):  # The next rescue will find the run again.
@@ -114,6 +117,19 @@ async def _requeue(services: Services, lost: Sequence[Claim], *, count_lost_atte
     return not all(isinstance(state, RowLocked) for state in states)
 
 
+def _apply_definition(registry: Registry, settlement: Settlement) -> Settlement:
+    """Add a poison run's `on_failure`, or leave its dead letter to a worker that has the job."""
+    claim = settlement.claim
+    if settlement.decision.state is RunState.DEAD_LETTERED and claim.job not in registry.jobs:
+        return _requeue_with_losses(settlement, CONFIRMED_POISON)
+    return attach_callback(registry, settlement)
+
+
+def _requeue_with_losses(settlement: Settlement, lost_attempts: int) -> Settlement:
+    rescued = lost_settlement(settlement.claim, counts=False).decision
+    return replace(settlement, decision=replace(rescued, lost_attempts=lost_attempts))
+
+
 async def _blame_step(store: Store, settlement: Settlement) -> Settlement:
     """Fail the running step of a poison run instead of the run, so that it can compensate.
 
@@ -126,8 +142,7 @@ async def _blame_step(store: Store, settlement: Settlement) -> Settlement:
     error = encode_failure(ErrorInfo(name=ProcessDied.__name__, message=message), ProcessDied, is_exhausted=True)
     if not await store.journal.fail_running_steps(claim.fence, error):
         return settlement
-    rescued = lost_settlement(claim, counts=False).decision
-    return replace(settlement, decision=replace(rescued, lost_attempts=POISON_THRESHOLD))
+    return _requeue_with_losses(settlement, POISON_THRESHOLD)
 
 
 async def _start_spans(services: Services, lost: Sequence[Claim]) -> dict[str, AttemptSpan]:

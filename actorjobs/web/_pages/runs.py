@@ -17,6 +17,7 @@ from actorjobs._admin.diagnostics.journal import find_open_entries
 from actorjobs._admin.filters import parse_rate
 from actorjobs._admin.runs import MAX_PAGE_SIZE, filter_page
 from actorjobs._codec.redaction import OTHER_JSON_FIELDS
+from actorjobs._model.callback_key import is_callback_key
 from actorjobs._model.run import (
     Attempt,
     HistoryEntry,
@@ -256,6 +257,7 @@ async def show_run(ctx: RequestContext) -> Response:
         reasons=[localize_times(reason, now, ctx.render.zone) for reason in explanation.reasons],
         timeline=build_timeline(RunRecords(redacted, attempts, steps, children.runs, history), now, ctx.render.clock),
         children=await build_rows(ctx, children),
+        related_runs=_list_related_runs(run, children.runs),
         has_more_children=len(children) == MAX_CHILDREN,
         run_time=run_time,
         contents={name: value for name in JSON_FIELDS if (value := getattr(redacted, name)) not in (None, {})},
@@ -263,6 +265,18 @@ async def show_run(ctx: RequestContext) -> Response:
         actions=[action for action in await _list_actions(ctx, run) if is_possible.get(action, True)],
         can_reveal=can_read and "secrets" in ctx.user.permissions and _get_contents(redacted) != _get_contents(run),
     )
+
+
+def _list_related_runs(run: Run, children: Sequence[Run]) -> dict[str, str | None]:
+    """Return the ID of each related run by its label, given the run's newest children."""
+    parent_label = "Failed run" if is_callback_key(run.idempotency_key) else "Parent run"
+    callback_ids = (child.id for child in children if is_callback_key(child.idempotency_key))
+    return {
+        parent_label: run.parent,
+        "Failure callback": next(callback_ids, None),
+        "Replay of": run.replay_of,
+        "Replayed as": run.replayed_as,
+    }
 
 
 async def _list_actions(ctx: RequestContext, run: Run) -> list[str]:
