@@ -6,6 +6,7 @@ Annotations are evaluated eagerly here, because each release has its own payload
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from datetime import datetime
 from functools import cache, lru_cache
 from typing import Any
@@ -19,6 +20,7 @@ from tests.simulation.databases import Row, commit
 from tests.simulation.features import (
     ATTEMPTS,
     BACKOFF,
+    CALLBACK,
     CENTS,
     DEADLINE,
     EXPIRY,
@@ -33,7 +35,7 @@ from tests.simulation.features import (
     TIMEOUT,
     UPCASTS,
 )
-from tests.simulation.invariants import check_policy
+from tests.simulation.invariants import check_policy, check_report
 from tests.simulation.ledger import Request
 from tests.simulation.service import Service
 
@@ -54,6 +56,13 @@ async def reject() -> None:
 
 async def alert() -> None:
     """Do nothing, because an alert undoes nothing."""
+
+
+async def report_failure(failure: aj.Failure, ctx: aj.JobContext) -> None:
+    ledger = get_service().ledger
+    ledger.reports[failure.run_id].add(ctx.idempotency_key)
+    with suppress(aj.RunNotFound):  # An operator may have deleted the dead letter.
+        check_report(ledger, await failure.run(), ctx)
 
 
 async def get_session() -> AsyncIterator[Any]:
@@ -104,6 +113,8 @@ class Release:
         return payload
 
     def _define(self, name: str) -> Any:
+        if name == CALLBACK:
+            return aj.job(name, queue=self.queue)(report_failure)
         options = {
             "queue": self.queue,
             "retry": aj.Retry(self.attempts, aj.Fixed(BACKOFF)),
@@ -132,6 +143,8 @@ class Release:
         options: dict[str, Any] = {}
         if "all_unique" in self.mixins and name not in ("scheduled", "piece"):
             options["unique"] = aj.Unique(by=["number"])
+        if "all_callbacks" in self.mixins:
+            options["on_failure"] = self.job(CALLBACK)
         if "all_limited" in self.mixins:
             options["limits"] = aj.Concurrency(1)
         if self._is_chunked(name):

@@ -34,7 +34,7 @@ class Cluster(Fleet):
         self.workers: dict[int, Host] = {}
         self.releases = dict.fromkeys(range(4 if "third_worker" in settings else 3), get_release((), mixins))
         """The release that each process runs."""
-        self._jobs = jobs
+        self.jobs = jobs
         self._history = [self.releases[0]]
         self._target = self.releases[0]
         self._polled: dict[Host, tuple[float, int | None]] = {}
@@ -51,7 +51,7 @@ class Cluster(Fleet):
     def _configure(self, release: Release) -> dict[str, Any]:
         queue = aj.Queue(CONCURRENCY, fair_by="tenant" if "fairness" in self.settings else None)
         return {
-            "jobs": [release.job(name) for name in self._jobs if release.has_job(name)],
+            "jobs": [release.job(name) for name in self.jobs if release.has_job(name)],
             "queues": dict.fromkeys(release.queues, queue),
             "encryption": aj.Keys(KEY) if "encryption" in self.settings else None,
             "lease": MIN_LEASE,
@@ -114,7 +114,7 @@ class Cluster(Fleet):
         else:
             await self._stop(number)
             self.workers[number] = await self.start(**self._configure(self._target))
-            _pace_maintenance(self.workers[number], has_schedules="scheduled" in self._jobs)
+            _pace_maintenance(self.workers[number], has_schedules="scheduled" in self.jobs)
 
     async def stop(self) -> None:
         for number in list(self.workers):

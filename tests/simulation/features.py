@@ -10,6 +10,9 @@ PIECES = 11
 """The children of a fan-out. Ten are still pending when the first finishes."""
 FAILED = ("dead_lettered", "canceled", "expired")
 
+CALLBACK = "report_failure"
+"""The `on_failure` job, whose runs the operators leave alone."""
+
 # These durations are in seconds.
 BACKOFF = 10
 DEADLINE = 150
@@ -69,7 +72,7 @@ PREREQUISITES = {
 SLEEPS = {"pack": "charge", "month2": "month1", "reply": "tool"}
 """The effects that follow another effect and a sleep."""
 
-MIXINS = ("all_unique", "all_ordered", "all_limited", "all_chunked")
+MIXINS = ("all_unique", "all_ordered", "all_limited", "all_chunked", "all_callbacks")
 """The settings that add a feature to every job that lacks it, without changing its effects."""
 SETTINGS = (*MIXINS, "all_keyed", "encryption", "fairness", "same_host", "third_worker")
 

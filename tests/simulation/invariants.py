@@ -6,7 +6,7 @@ with it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import combinations
 
 import actorjobs as aj
@@ -32,7 +32,7 @@ INVARIANTS = (
     *("progress", "delivery", "idempotency", "durability", "payload", "tenant", "transactions", "streams"),
     *("uniqueness", "freshness", "order", "concurrency", "rate", "pause"),
     *("delay", "sleep", "expiry", "deadline", "dependencies"),
-    *("cancellation", "compensation", "restart", "retries", "policy", "advice", "privacy", "errors"),
+    *("cancellation", "compensation", "restart", "retries", "failure", "policy", "advice", "privacy", "errors"),
 )
 TOLERANCE = 0.01
 """Seconds by which two clock readings may differ, because nearby timers fire together."""
@@ -152,6 +152,20 @@ def check_dead_letter(ledger: Ledger, request: Request, run: aj.types.Run) -> No
     elif request.kind not in DURABLE and not lacks_input(request) and run.reason != "poison":
         own = [call for call in calls if call.outcome == "failed" or request.kind != "chunked"]
         expect(ledger, len(own) >= ATTEMPTS, "retries", request, f"{run.job} had {len(own)} tries ({run.reason})")
+
+
+def check_report(ledger: Ledger, failed: aj.types.Run, ctx: aj.JobContext) -> None:
+    """Check that a failure callback runs as the tenant of the failed run."""
+    request = ledger.requests[failed.payload["number"]]
+    expect(ledger, ctx.tenant == request.tenant, "tenant", request, f"was reported as {ctx.tenant}")
+
+
+def check_reports(ledger: Ledger, request: Request, run_id: str, history: Sequence[aj.types.HistoryEntry]) -> None:
+    """Check that one failure callback was performed for each attempt that dead-lettered a run."""
+    endings = [entry for entry in history if entry.event in ("failed", "timed_out", "lost")]
+    dead_letters = sum(entry.state == "dead_lettered" for entry in endings)
+    reports = len(ledger.reports[run_id])
+    expect(ledger, reports == dead_letters, "failure", request, f"{reports} callbacks for {dead_letters} dead letters")
 
 
 def check_outcome(ledger: Ledger, request: Request) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
@@ -122,6 +122,8 @@ class Ledger:
     """The runs whose cancellation was requested, even if their workers cannot know it yet."""
     rescheduled: dict[str, float] = field(default_factory=dict)
     """The time to which an operator has moved each run."""
+    reports: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    """The idempotency keys of the `on_failure` callbacks that were performed, by failed run."""
     violations: list[Violation] = field(default_factory=list)
     trace: list[object] = field(default_factory=list)
     """The events, commands, and calls, for a person to read."""

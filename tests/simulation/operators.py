@@ -17,7 +17,7 @@ from typing import Any
 import actorjobs as aj
 from actorjobs.admin import BulkResult
 from tests.simulation.cluster import Cluster
-from tests.simulation.features import FAILED, LATENCY, RETENTION, SLEEP
+from tests.simulation.features import CALLBACK, FAILED, LATENCY, RETENTION, SLEEP
 from tests.simulation.invariants import check_dead_letter, expect, needs_payload
 from tests.simulation.ledger import Request, Scope
 
@@ -47,6 +47,7 @@ class Operator:
 
     async def list_runs(self, **criteria: Any) -> list[aj.types.Run]:
         runs = list(await self._api.runs.list(limit=1000, search_seconds=60, **criteria))[::-1]
+        runs = [run for run in runs if run.job != CALLBACK]
         for run in runs:
             if run.state == "dead_lettered":
                 check_dead_letter(self._ledger, self.request_of(run), run)
@@ -214,6 +215,8 @@ class Operator:
         release = self._cluster.releases[0]
         defaults = {"replay": ["dead_lettered"], "reschedule": ["retrying"], "delete": [*FAILED, "succeeded"]}
         where: dict[str, Any] = {} if job == "all" else {"job": release.job(job).name}
+        if job == "all" and "all_callbacks" in self._cluster.settings:
+            where["job"] = self._cluster.jobs
         runs = await self.list_runs(state=state or defaults.get(verb, STATES[verb]), **where)
         if verb in ("retry", "replay"):
             runs = [run for run in runs if not run.replayed_as]

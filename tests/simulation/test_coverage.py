@@ -45,6 +45,7 @@ APIS = (
 )
 TOURS = (
     "; ".join(f"dispatch {kind} {number} 0 1" for number, kind in enumerate(KINDS, 1)),
+    "enable all_callbacks; outage 1; dispatch plain 1; advance 40",
     "dispatch plain 1; release add_limit use_cents; rollout; export 1; erase 1",
     "stop; dispatch plain 1; reschedule 1; cancel 1; retry 1 0 from_step; cancel 1; replay 1; delete 1",
     "outage 1; dispatch plain 1; bulk reschedule; replay_errors; bulk cancel; bulk retry; explain 1; bulk delete",

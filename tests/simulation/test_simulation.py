@@ -25,6 +25,7 @@ SCENARIOS = {
     "erased chunk member": "outage 1; dispatch chunked 1; dispatch chunked 2; advance 4; export 2; erase 1",
     "delayed retry": "outage 1; dispatch plain 1 0 80; advance 120; explain 1",
     "crashed refund": "dispatch saga 1; release add_step; restart 1; crash refund; cancel 1",
+    "failure callback": "enable all_callbacks; outage 1; dispatch plain 1; advance 40; retry 1; kill 1; advance 40",
     "key of two tenants": "dispatch plain 1 0; dispatch plain 2 1",
     "key of two jobs": "dispatch plain 1; dispatch parameters 2",
     "step of two jobs": "dispatch saga 1; dispatch order 2",
