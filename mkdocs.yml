@@ -81,6 +81,7 @@ nav:
       - docs/jobs/publish.md
       - docs/jobs/consume-events.md
       - docs/jobs/retries.md
+      - docs/jobs/on-failure.md
       - docs/jobs/deduplication.md
       - docs/jobs/progress.md
       - docs/jobs/streams.md

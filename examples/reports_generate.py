@@ -19,7 +19,20 @@ class Reports:
         return f"{fmt}:{sum(REPORTS[report_id])}"
 
 
-@aj.job("reports:generate", queue="reports", retry=aj.Retry(attempts=3, backoff=aj.Fixed(0.1)), timeout=30)
+@aj.job("reports:failed")
+def report_failed(failure: aj.Failure) -> str:
+    """Tell the user. The transaction that dead-letters a report also creates this run."""
+    report_id = failure.payload_sync(generate)["report_id"]
+    return f"Sorry, we could not generate report {report_id}."
+
+
+@aj.job(
+    "reports:generate",
+    queue="reports",
+    retry=aj.Retry(attempts=3, backoff=aj.Fixed(0.1)),
+    timeout=30,
+    on_failure=report_failed,
+)
 def generate(ctx: aj.JobContext, report_id: int, fmt: str = "pdf") -> str:
     """Generate a report. A `def` handler runs in a thread, so it can block."""
     # Passing only an ID keeps the run small and the data fresh.
@@ -41,6 +54,8 @@ async def main() -> None:
             await (await request_report(9)).result(timeout=60)
         except aj.RunFailed as error:
             print("failed permanently:", error)
+            [callback] = await runtime.runs.list(parent=error.run_id)
+            print("told the user:", await report_failed.handle(callback.id).result(timeout=60))
         try:
             runtime.register(generate)
         except aj.errors.RegistrationClosed as error:

@@ -33,6 +33,7 @@ EXPECTED_OUTPUT = {
         "generated: pdf:16",
         "generated: csv:0",
         "failed permanently:",
+        "told the user: Sorry, we could not generate report 9.",
         "cannot register:",
         "'dead_lettered'",
     ),

@@ -28,6 +28,7 @@ SEARCHES = {
     "idempotency": "jobs/deduplication",
     "priority": "jobs/dispatch",
     "job status": "jobs/status",
+    "on_failure": "jobs/on-failure",
     "cron": "jobs/cron",
     "periodic": "jobs/cron",
     "rate limit": "jobs/limits",
