@@ -238,7 +238,7 @@ async def test_killed_worker_creates_exactly_one_callback(every_url: str, point:
     async with aj.Runtime(store=every_url, jobs=[failing_jobs.charge], lease=3) as runtime:
         callback = await wait_for_callback(runtime, handle.id)
         assert callback.result == [None, "fail", "Fail"]
-        assert (await handle.run()).attempt == (1 if point == "after the commit" else 2)
+        assert (await runtime.runs.get(handle.id)).attempt == (1 if point == "after the commit" else 2)
 
 
 @pytest.mark.parametrize("in_batch", [False, True], ids=["alone", "in a batch"])

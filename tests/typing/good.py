@@ -18,6 +18,7 @@ from actorjobs._jobs.declare.function import job
 from actorjobs._jobs.declare.ref import JobRef
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable, RunHandle
+from actorjobs._jobs.failure import Failure
 from actorjobs._jobs.options.isolation import Process
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.unique import Unique
@@ -291,6 +292,17 @@ async def within_a_handler(ctx: JobContext[Services]) -> None:
     assert_type(ctx.dispatch_sync(send_welcome, WELCOME), RunHandle[Receipt])
     assert_type(ctx.dispatch_sync(BuildReport, WELCOME), RunHandle[Receipt])
     assert_type(ctx.dispatch_sync(export, 7), RunHandle[str])
+
+
+@job("mail:failed")
+async def report_failure(failure: Failure) -> None:
+    assert_type(await failure.payload(send_welcome), Welcome)
+    assert_type(await failure.payload(BuildReport), Welcome)
+    assert_type(failure.payload_sync(export), dict[str, Any])
+
+
+@job("mail:reported", on_failure=report_failure)
+async def reported(payload: Welcome) -> None: ...
 
 
 def takes_any(payload_job: Dispatchable[Welcome, Receipt], args_job: ArgsDispatchable[[int, str], str]) -> None: ...
