@@ -15,6 +15,7 @@ from actorjobs._model.claims import Claim, NextAttempt, Settlement
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.run import (
     Accepted,
+    Deferred,
     Envelope,
     ErrorInfo,
     Observation,
@@ -114,7 +115,7 @@ class Events:
         """
         groups = defaultdict[tuple[str, float], list[NextAttempt]](list)
         for envelope, result in dispatches:
-            if envelope.after:  # The run is not due until its dependencies have finished.
+            if envelope.after or isinstance(result, Deferred):  # The run is blocked.
                 continue
             if result.existing and not result.replaced:
                 continue

@@ -338,7 +338,6 @@ def define(
         raise InvalidOption(
             "isolation= requires a handler at the top level of a module, because the child process imports it."
         )
-    is_ordered = any(isinstance(limit, Ordered) for limit in checked.get("limits", ()))
     definition = kind(
         name=name,
         payload=payload,
@@ -348,7 +347,6 @@ def define(
         constructor=constructor,
         retry=declared.get("retry", DEFAULT_RETRY),
         timeout=declared.get("timeout"),
-        can_be_overtaken=bool(extra_fields.get("is_durable")) and not is_ordered,
         **checked,
         **extra_fields,
     )

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Any, Final, NamedTuple, cast
 
 import orjson
@@ -32,6 +32,7 @@ from actorjobs._jobs.options.limits import (
     rule_from_json,
 )
 from actorjobs._jobs.options.queue import Queue
+from actorjobs._jobs.options.unique import payload_digest, with_optional_fields
 from actorjobs._jobs.partition_key import (
     UNKNOWN,
     PartitionKey,
@@ -62,6 +63,8 @@ class _KeySpec:
     by: By | None
     is_hidden: bool = False
     """Whether the value is secret and must be replaced with a digest."""
+    unique: Mapping[str, Any] | None = None
+    """The serialized `Unique` rule, if the value is the run's unique key."""
 
     @property
     def template(self) -> str:
@@ -112,6 +115,8 @@ class Partitions:
         """The settings of each chunk name."""
         self.ordered_jobs: dict[str, str] = {}
         """The name of each ordered job's key."""
+        self._implied_orders: dict[str, Ordered] = {}
+        """The order of each job that keeps the latest payload and declares no `Ordered`."""
         for name, job in jobs.items():
             self._add_job(name, job)
 
@@ -134,7 +139,8 @@ class Partitions:
         self._check_orders()
 
     def _add_job(self, name: str, job: Definition) -> None:
-        if not job.limits and not job.chunk:
+        implied = _imply_order(job, self._queues.get(job.queue))
+        if not job.limits and not job.chunk and implied is None:
             return
         self.partitioned_queues.add(job.queue)
         default_key = limit_key("job", job.name)
@@ -146,6 +152,12 @@ class Partitions:
         ordered = _find_ordered(job.limits)
         if ordered is not None:
             self.ordered_jobs[name] = ordered.key or default_key
+        if implied is not None:
+            [spec] = self._declare([implied], default_key, f"job {job.name!r}")
+            rule = with_optional_fields(job.template["unique"], job.payload.optional_fields)
+            self._job_keys[name] += (replace(spec, unique=rule),)
+            self._implied_orders[name] = implied
+            self.ordered_jobs[name] = spec.name
 
     def _add_queue(self, name: str, queue: Queue) -> None:
         default_key = f"queue={name}"
@@ -170,7 +182,7 @@ class Partitions:
         for job in self._jobs.values():
             name = self.order_name(job.name, job.queue, strict=True)
             ordered = self._get_ordered(job.name, job.queue)
-            if name is None or ordered is None:
+            if name is None or ordered is None or ordered is self._implied_orders.get(job.name):
                 continue
             is_secret = bool(ordered.fields & job.hidden_fields)
             if is_hidden.setdefault(name, is_secret) != is_secret:
@@ -185,6 +197,8 @@ class Partitions:
         Raises:
             InvalidOption: `strict` is true, and the queue's order conflicts with the job.
         """
+        if job in self._implied_orders and queue in self.ordered_queues:
+            return self.ordered_queues[queue]
         if strict and job in self.ordered_jobs and queue in self.ordered_queues:
             raise InvalidOption(
                 f"Expected at most one Ordered, got one on job {job!r} and one on queue {queue!r}. Remove one of them."
@@ -199,11 +213,11 @@ class Partitions:
         return self.ordered_queues.get(queue)
 
     def _get_ordered(self, job: str, queue: str) -> Ordered | None:
-        if job in self.ordered_jobs:
+        if job in self.ordered_jobs and job not in self._implied_orders:
             return _find_ordered(self._jobs[job].limits)
         if queue in self.ordered_queues:
             return _find_ordered(self._queues[queue].limits)
-        return None
+        return self._implied_orders.get(job)
 
     def lacks_order_key(self, partition_key: str, job: str, queue: str) -> bool:
         """Return `True` if the job is ordered, but a partition key has no order key of that name."""
@@ -486,6 +500,8 @@ class Partitions:
     def _compute_limit_key(self, spec: _KeySpec, run: Envelope, strict: bool, *, ordered: bool) -> str:
         if spec.by is None:
             return spec.name
+        if spec.unique is not None:
+            return limit_key(spec.name, _digest_unique_key(spec.unique, run))
         value = self._resolve_value(spec.by, run, strict)
         if value is None and ordered:  # A missing tenant must not disable the order.
             parts = [format_value(_read_field(name, run)) for name in field_names(spec.by)]
@@ -549,6 +565,25 @@ def _read_field(name: str, run: Envelope) -> object:
     if not isinstance(payload, dict):
         return None
     return cast("dict[str, Any]", payload).get(name)
+
+
+def _imply_order(job: Definition, queue: Queue | None) -> Ordered | None:
+    """Return the order that keeps an older payload of a job from being applied after a newer one."""
+    unique = job.declared.get("unique")
+    if not unique or unique.by is None or (unique.while_, unique.on_conflict) != ("queued", "replace"):
+        return None
+    if job.chunk or _find_ordered(job.limits) or (queue and _find_ordered(queue.limits)):
+        return None
+    # A job's name can be too long for the name of a limit key.
+    return Ordered(by=unique.by, key="unique:" + digest_value(job.name).removeprefix("#"))
+
+
+def _digest_unique_key(rule: Mapping[str, Any], run: Envelope) -> str:
+    try:
+        digest = payload_digest(rule, run.version, run.payload, run.constructor_args)
+    except ActorJobsError:  # The payload lacks a field, or cannot be read.
+        return UNKNOWN
+    return digest_value(f"{digest} {run.tenant or ''}")
 
 
 def _name_chunk(job: str, chunk: Chunk) -> str:

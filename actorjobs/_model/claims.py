@@ -86,8 +86,6 @@ class Claim(AttemptCounters):
     """The span of the latest attempt that started a trace, which retries continue."""
     attempt_timeout: float | None = None
     """The timeout to record with the run. `timeout` is only the dispatch's override."""
-    unique_digest: str | None = field(default=None, compare=False)
-    """The run's digest just before or after the claim, which shows the kind of its key."""
     followers: tuple[Claim, ...] = ()
     """The other runs to perform in the same call of the handler."""
 

@@ -336,7 +336,7 @@ class Run:
             dispatch, as 32 hexadecimal digits.
         replay_of: The ID of the run that this run replays.
         replayed_as: The ID of the run that superseded this run. It can be a replay, the
-            next run with the same idempotency key, or a newer duplicate.
+            next run with the same idempotency key, or the duplicate that it joined.
         parent: The ID of the run whose handler dispatched this run.
         batch: The ID of the run's batch. For a batch callback it has a prefix, as in
             `then:ID`.
@@ -602,6 +602,10 @@ class Accepted:
     run_id: str
     existing: bool
     replaced: bool = False
+
+
+class Deferred(Accepted):
+    """The result for a new run that stays blocked until it acquires its unique key after the commit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

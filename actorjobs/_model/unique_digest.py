@@ -18,6 +18,8 @@ class DigestKind(StrEnum):
     ACTIVE = "w"
     QUEUED = "q"
     PERIOD = "p"
+    DEFERRED = "t"
+    """The run has yet to acquire its `QUEUED` key. Its ID follows."""
 
 
 class UniqueDigest(NamedTuple):
@@ -39,8 +41,3 @@ class UniqueDigest(NamedTuple):
         if self.period is None:
             return self.hash + self.holder
         return f"{self.hash}{self.holder}.{self.period}"
-
-    @property
-    def is_released_at_start(self) -> bool:
-        """Whether the run is unique only while it is queued."""
-        return self.holder not in (DigestKind.ACTIVE, DigestKind.PERIOD)

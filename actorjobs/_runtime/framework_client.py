@@ -27,7 +27,7 @@ from actorjobs._engine.results import Results
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.dispatch.envelopes import shared_views
 from actorjobs._model.claims import NextAttempt
-from actorjobs._model.run import Accepted, Attempt, Envelope, Observation, Run
+from actorjobs._model.run import Accepted, Attempt, Deferred, Envelope, Observation, Run
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.authorization import new_authorizer
 from actorjobs._runtime.broker import get_destination
@@ -201,8 +201,9 @@ class _Pipeline(DispatchPipeline):
         insert_in = partial(self._services.store.dispatches.insert_in, envelopes)
 
         def insert() -> Sequence[Accepted]:
+            in_user_tx = self._client.bridge.is_in_transaction()
             results = self._client.database.write_unwrapped(
-                lambda connection, atomic: insert_in(connection, atomic=atomic)
+                lambda connection, atomic: insert_in(connection, atomic=atomic, in_user_tx=in_user_tx)
             )
             self._services.events.accepted(list(zip(shared_views(envelopes), results, strict=True)))
             return results
@@ -218,7 +219,7 @@ class _Notifier(Notifier):
 
 
 class _Reporter(Subscriber):
-    """A subscriber that reports changes to metrics and observers after the commit."""
+    """A subscriber that reports changes, and checks deferred runs, after the commit."""
 
     def __init__(self, client: FrameworkClient, metrics: RunMetrics | None) -> None:
         self._client = client
@@ -226,6 +227,12 @@ class _Reporter(Subscriber):
 
     def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool) -> None:
         self._observe(lambda observers: observers.accepted(dispatches, in_tx=in_tx))
+        if any(isinstance(result, Deferred) for _, result in dispatches):
+            self._after_commit(self._check_deferred)
+
+    def _check_deferred(self) -> None:
+        resolver = _Resolver(self._client.services)
+        self._client.run(lambda: resolve_sync(resolver.check_deferred()))
 
     def changed(self, change: Observation) -> None:
         if self._metrics is not None:

@@ -13,13 +13,11 @@ from sqlalchemy import (
     Connection,
     Executable,
     Select,
-    TextClause,
     case,
     delete,
     func,
     insert,
     select,
-    text,
     type_coerce,
     update,
 )
@@ -33,8 +31,6 @@ from actorjobs._model.run import Attempt, Run, RunState
 from actorjobs._store.schema.bulk import delete_among, fetch_among, insert_rows, lock_rows
 from actorjobs._store.schema.columns import ADAPTERS, among
 from actorjobs._store.schema.tables import (
-    FINISHED_DIGEST,
-    MAX_DIGEST_LENGTH,
     WAITING_SQL,
     Conditions,
     OrderRank,
@@ -276,11 +272,6 @@ def writes(work: Callable[Concatenate[D, Connection, P], T]) -> Callable[Concate
     return perform
 
 
-def finished_digest(connection: Connection) -> TextClause:
-    """Return `FINISHED_DIGEST` as a value for an update of runs."""
-    return text(FINISHED_DIGEST.format(id=ADAPTERS[connection.dialect.name].id_text.format("id")))
-
-
 def build_events(
     rows: Sequence[Row],
     event: str,
@@ -311,9 +302,7 @@ def quarantine(connection: Connection, run_id: str, now: datetime, corruption: s
     order_at = func.coalesce(runs.c.order_at, runs.c.available_at)
     connection.execute(holder.values(order_rank=OrderRank.HOLDING.value, order_at=order_at))
     values = {"state": RunState.DEAD_LETTERED.value, "finished_at": now, "reason": f"corrupt: {corruption}"}
-    # Without a digest, the run would count as superseded. A corrupt one may not fit its column.
-    digest = case((func.length(finished_digest(connection)) <= MAX_DIGEST_LENGTH, finished_digest(connection)))
-    connection.execute(update(runs).where(runs.c.id == run_id).values(**values, partition_key="", unique_digest=digest))
+    connection.execute(update(runs).where(runs.c.id == run_id).values(**values, partition_key="", unique_digest=None))
 
 
 RUN_DETAILS = (

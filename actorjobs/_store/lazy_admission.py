@@ -40,6 +40,12 @@ class LazyAdmission:
         return any(_REFERENCES(envelope)) and self._admission.is_needed_without_conflict(envelope)
 
     def admit(
-        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float
+        self,
+        connection: Connection,
+        envelopes: Sequence[Envelope],
+        rows: NewRows,
+        lock_timeout: float,
+        *,
+        in_user_tx: bool,
     ) -> AdmissionResult:
-        return self._admission.admit(connection, envelopes, rows, lock_timeout)
+        return self._admission.admit(connection, envelopes, rows, lock_timeout, in_user_tx=in_user_tx)

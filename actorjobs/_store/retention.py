@@ -27,7 +27,6 @@ from actorjobs._store.context import (
     StoreContext,
     build_events,
     delete_runs,
-    finished_digest,
     record_events,
     writes,
 )
@@ -38,7 +37,7 @@ from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import PurgeResult
 from actorjobs._store.schema import tables
-from actorjobs._store.schema.bulk import delete_among, delete_rows, update_all
+from actorjobs._store.schema.bulk import delete_among, delete_rows, fetch_among, update_all, update_runs
 from actorjobs._store.schema.columns import EPOCH, among, force_index, is_found, unindexed
 from actorjobs._store.schema.tables import (
     RUNNING_SQL,
@@ -51,6 +50,7 @@ from actorjobs._store.schema.tables import (
     runs,
 )
 from actorjobs._store.search.statistics import BACKLOG_RETENTION, STATISTICS_RETENTION
+from actorjobs._store.sql.new_rows import find_period_end
 from actorjobs._store.sql.rows import SUMMARY_COLUMNS, row_to_summary
 from actorjobs.errors import StorePermissionDenied
 
@@ -122,7 +122,7 @@ class Retention(Repository):
         query = force_index(overdue, runs, "actorjobs_runs_expiring")
         rows = connection.execute(query).mappings().all()
         values = {"state": RunState.EXPIRED.value, "finished_at": now, "reason": EXPIRED_REASON}
-        update_all(connection, (row["id"] for row in rows), **values, unique_digest=finished_digest(connection))
+        update_all(connection, (row["id"] for row in rows), **values, unique_digest=None)
         record_events(connection, build_events(rows, "expired", RunState.EXPIRED, now))
         return [replace(row_to_summary(row), state=RunState.EXPIRED) for row in rows]
 
@@ -276,9 +276,12 @@ class Retention(Repository):
     async def _sweep_runs(self, cohort: _Cohort, now: datetime) -> Sweep:
         def delete_some(window: Conditions, connection: Connection) -> tuple[int, bool]:
             query = self._select_runs(runs.c.id, *window, *_is_deletable(), ~_has_key_at(now)).limit(self._limit)
-            run_ids = connection.scalars(query.with_for_update(skip_locked=True)).all()
+            query = query.add_columns(runs.c.unique_digest).with_for_update(skip_locked=True)
+            rows = connection.execute(query).all()
+            kept = _keep_until_period_ends(connection, [row.id for row in rows if row.unique_digest], now)
+            run_ids = [row.id for row in rows if row.id not in kept]
             count = self._delete_runs(connection, run_ids)
-            return count, count == self._limit or count < len(run_ids)
+            return count, len(rows) == self._limit or count < len(run_ids)
 
         async for window in self._find_windows(cohort, now):
             has_more = True
@@ -364,7 +367,7 @@ class Retention(Repository):
         begun = connection.scalars(query.where(among(batches.c.id, begun))).all()
         if not begun:
             return 0, pending, ()
-        outlives_batch = or_(_is_shared(), _has_key_at(now))
+        outlives_batch = or_(_is_shared(), _has_key_at(now), runs.c.unique_digest.is_not(None))
         members = select(runs.c.id, outlives_batch).where(among(runs.c.batch, with_callbacks(begun))).limit(self._limit)
         rows: Sequence[Any] = connection.execute(self._seek_members(members)).all()
         shared = [run_id for run_id, is_shared in rows if is_shared]
@@ -407,8 +410,22 @@ def _is_shared() -> ColumnElement[bool]:
     return or_(is_found(adopters), is_found(dependents.where(is_outside)), is_awaited(runs.c.id))
 
 
+def _keep_until_period_ends(connection: Connection, run_ids: Sequence[str], now: datetime) -> set[str]:
+    """Postpone the deletion of the locked runs that hold the unique key of a current period, and return their IDs."""
+    query = select(*runs.c["id", "unique_digest", "uniqueness_config", "key_expires_at"])
+    kept: dict[str, dict[str, Any]] = {}
+    for row in fetch_among(connection, query, runs.c.id, run_ids):
+        end = find_period_end(row)
+        if end is not None and end > now:
+            kept[row["id"]] = {"key_expires_at": end}
+            if row["key_expires_at"] is not None:  # The idempotency key has expired, and must not become valid again.
+                kept[row["id"]]["idempotency_key"] = None
+    update_runs(connection, kept)
+    return set(kept)
+
+
 def _has_key_at(at: datetime) -> ColumnElement[bool]:
-    """Build the SQL condition that a run's `key_expires_in` has not passed at a time."""
+    """Build the SQL condition that a run must keep its idempotency key or its period's unique key at a time."""
     return runs.c.key_expires_at.is_not(None) & (runs.c.key_expires_at > at)
 
 

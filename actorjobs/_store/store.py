@@ -115,7 +115,6 @@ class Store:
         from actorjobs._store.engine.attempts import Attempts
         from actorjobs._store.engine.workers import Workers
         from actorjobs._store.failure_callbacks import FailureCallbackHook
-        from actorjobs._store.lifecycle.supersession import Supersession
         from actorjobs._store.lifecycle.unblocking import DependencyStore
         from actorjobs._store.limits.breakers import BreakerHook
         from actorjobs._store.limits.claims import PartitionClaimer
@@ -149,7 +148,6 @@ class Store:
                 FailureCallbackHook(context),
             ],
             result_hook=ResultVersionHook(context),
-            requeue_policy=Supersession(context),
         )
         self.earlier_attempts = EarlierAttempts(context)
         self.workers = Workers(context)

@@ -10,7 +10,8 @@ from actorjobs._engine.events import TERMINAL_EVENTS, Dispatched, Subscriber
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lifecycle import MANY_WAITS, TERMINAL
-from actorjobs._model.run import Accepted, Observation, RunState, parse_batch_id
+from actorjobs._model.run import Accepted, Deferred, Observation, RunState, parse_batch_id
+from actorjobs._store.dependencies.graph import COMMIT
 from actorjobs._store.records import UnblockResult
 from actorjobs._support.pacing import get_pacing
 from actorjobs._tasks import Background
@@ -52,9 +53,11 @@ class DependencyResolver(Subscriber):
         return not (self._run_ids or self._batch_ids or self._is_checking)
 
     def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool) -> None:
-        for envelope, _ in dispatches:
+        for envelope, result in dispatches:
             if envelope.after:  # A dependency may have finished before this run was inserted.
                 self.schedule_check([dependency.id for dependency in envelope.after])
+            elif isinstance(result, Deferred):
+                self.schedule_check([COMMIT])
 
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
         if state in TERMINAL:
@@ -108,6 +111,11 @@ class DependencyResolver(Subscriber):
         elif result.deferred and self._background.is_running:  # During shutdown, leave these to the sweep.
             self.schedule_check(result.deferred)
         return self._publish(result)
+
+    async def check_deferred(self) -> None:
+        """Unblock or merge the deferred runs now, in a process that has no background task."""
+        self._run_ids.append(COMMIT)
+        await self._check()
 
     async def _sweep(self) -> bool:
         started_at = self._clock.monotonic()

@@ -233,7 +233,9 @@ class MemoryRuns:
         rule = Unique.from_json(new.envelope.unique)
         if run.state in (REOPENABLE if rule.period else TERMINAL):
             return None
-        if rule.on_conflict == "replace" or (rule.while_ == "queued" and run.attempt):
+        if rule.while_ == "queued" and run.attempt:
+            return None
+        if rule.on_conflict == "replace":
             raise NeedsHarness("replacing a unique run")
         if not run.attempt and run.expires_at is not None and run.expires_at <= new.run.inserted_at:
             return None

@@ -171,7 +171,7 @@ async def test_the_work_is_not_done_twice(runtime: aj.Runtime) -> None:
         old = await batch.dispatch(work, "bad")
     await fail_then_fix(runtime)
     new = await old.replay()
-    with pytest.raises(aj.DuplicateRun, match=f"replaced by run {new.id}. Retry the newer run instead"):
+    with pytest.raises(aj.DuplicateRun, match=f"replaced by run {new.id}. Retry that run instead"):
         await runtime.runs.retry(old.id)
     await runtime.batches.retry(batch.id)
     assert (await ended(runtime, batch)).total == 1

@@ -6,12 +6,12 @@ from collections.abc import AsyncGenerator
 from functools import partial
 
 import pytest
+from actorjobs._store.lifecycle.supersession import SUPERSEDED
 
 import actorjobs as aj
 from actorjobs._model.lifecycle import RESULT_REJECTED, is_result_rejected
 from actorjobs._model.run import Outcome, RunState, new_id
 from actorjobs._runtime.internals import get_store
-from actorjobs._store.lifecycle.supersession import SUPERSEDED
 from actorjobs._store.store import Store
 from tests.store.conformance.features.dependencies import after, unblock
 from tests.store.conformance.features.uniqueness import unique

@@ -509,7 +509,10 @@ def _explain_timing(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]
         if omitted > 0:
             yield "blocked", f"It is waiting for {plural(omitted, 'more run')}."
         elif not snapshot.dependencies:
-            yield "blocked", "It has no dependencies left and is about to be unblocked."
+            yield (
+                "blocked",
+                "It has no dependencies left, so a worker is about to unblock it or merge it into a duplicate.",
+            )
         elif all(dependency.state == RunState.SUCCEEDED for dependency in snapshot.dependencies):
             yield "blocked", "If it stays blocked, it needs a worker with its encryption keys."
         if run.id in snapshot.failed_dependencies:

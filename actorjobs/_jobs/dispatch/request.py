@@ -22,7 +22,7 @@ from actorjobs._jobs.dispatch.routing import (
     inherited_fields,
     require_step,
 )
-from actorjobs._jobs.dispatch.signature import JobSignature, check_keep_latest, check_start
+from actorjobs._jobs.dispatch.signature import JobSignature, check_start
 from actorjobs._jobs.options.spec import (
     EnvelopeOptions,
     Options,
@@ -465,7 +465,6 @@ class BaseDispatchable(Generic[R]):
         if "tenant" in inherited and "tenant" not in overrides:
             check_tenant(inherited["tenant"])
         if values.get("unique"):
-            check_keep_latest(job, values["unique"])
             values["unique"] = with_optional_fields(values["unique"], job.payload.optional_fields)
         envelope = Envelope(**values)
         envelope.model_fields_set.discard("traceparent")  # Not set by the user. See `with_inherited_trace`.

@@ -67,7 +67,6 @@ class JobSignature:
         version: The current version of the payload format.
         max_size: The size limit for the payload and the result, in bytes of JSON.
         deadline: The time limit for a whole durable run, in seconds.
-        can_be_overtaken: Whether the job is durable and has no `Ordered` limit.
         template: The envelope fields that all runs of the job share.
         returns_none: Whether `None` is a valid result.
         validated: The envelopes that this job has already validated.
@@ -81,7 +80,6 @@ class JobSignature:
     version: int = 1
     max_size: int = LIMITS.payload
     deadline: float | None = None
-    can_be_overtaken: bool = field(default=False, repr=False)
     template: Mapping[str, Any] = field(init=False, repr=False)
     returns_none: bool = field(init=False, repr=False)
     validated: ValidationCache = field(init=False, repr=False, default_factory=ValidationCache)
@@ -89,7 +87,6 @@ class JobSignature:
     def __post_init__(self) -> None:
         template: dict[str, Any] = {"queue": DEFAULT_QUEUE, "priority": DEFAULT_PRIORITY}
         template.update(envelope_fields(self.declared))
-        check_keep_latest(self, template.get("unique"))
         template["job"] = self.name
         template.pop("timeout", None)  # In an envelope, it would override the timeout of the deployed code.
         if self.script:
@@ -139,16 +136,6 @@ class JobSignature:
             ResultInvalid: The value no longer matches the result type.
         """
         return None if json_value is None and self.returns_none else self.result.decode(orjson.dumps(json_value))
-
-
-def check_keep_latest(job: JobSignature, rule: Mapping[str, Any] | None) -> None:
-    """Raise `InvalidOption` if a suspended run could apply its payload after a newer run."""
-    if job.can_be_overtaken and rule and rule["while_"] == "queued" and rule["on_conflict"] == "replace":
-        raise InvalidOption(
-            "Expected an Ordered limit on a durable job with Unique(while_='queued', on_conflict='replace'), "
-            f"got none on {job.name}. A suspended run could overwrite the data of a newer one. "
-            "Add limits=aj.Ordered(by=...) with the fields of the unique key."
-        )
 
 
 def result_codec(annotation: object, *, allow_untyped: bool = True) -> TypeCodec:

@@ -80,17 +80,16 @@ class Unique:
             by: The names of 1 to 20 payload fields or constructor arguments to compare.
                 By default, all of them are compared.
             while_: `"active"` holds the key until the run finishes, and `"queued"`
-                holds it until the run starts. With `"queued"`, a started run is
-                canceled instead of retried if a newer run is waiting or has started,
-                unless it has recorded durable steps.
+                holds it until the run first starts.
             period: Allow one run per fixed window of this length, even after that run
                 has succeeded. In seconds or as a `timedelta`, from 1 second to 366
-                days. Requires `while_="active"`.
+                days. Retention keeps the run until the window ends. Requires
+                `while_="active"`.
             on_conflict: `"return"` returns the existing run, and `"raise"` raises
                 `DuplicateRun`. `"replace"` updates the existing run if it is still
                 waiting. The run keeps its ID, loses its checkpoint, and takes the
                 payload, options, start time, and attempt limit of the new dispatch.
-                With `while_="queued"`, a durable job then needs an `Ordered` limit.
+                With `while_="queued"` and `by`, the runs of one key are performed in order.
             max_wait: The maximum time by which replacements can postpone the start,
                 measured from the first dispatch, in seconds or as a `timedelta`.
                 Requires `on_conflict="replace"`.
@@ -138,6 +137,7 @@ class Unique:
         arguments = dict(cast("Mapping[str, Any]", data))
         arguments.pop("at", None)  # Added by `envelope_for_tick` for scheduled runs.
         arguments.pop("defaults", None)  # Added for chain links with a partial payload.
+        arguments.pop("timing", None)  # Added for deferred runs.
         arguments.pop("optional", None)  # Added by `with_optional_fields`.
         unknown = arguments.keys() - _FIELDS
         if unknown:

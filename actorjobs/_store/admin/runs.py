@@ -29,7 +29,7 @@ from actorjobs._store.admin.logs import fetch_logs
 from actorjobs._store.admin.wait_reasons import WaitReason, measure_waits
 from actorjobs._store.context import Repository, StoreContext, delete_runs, reads, writes
 from actorjobs._store.dependencies.batches import count_deleted, find_callback_inputs, seal_abandoned_batches
-from actorjobs._store.dependencies.graph import is_needed
+from actorjobs._store.dependencies.graph import COMMIT, is_needed
 from actorjobs._store.dependencies.successors import transfer_relations
 from actorjobs._store.durable.compensations import find_cancelable_children
 from actorjobs._store.durable.rewind import (
@@ -152,7 +152,9 @@ class RunStore(Repository):
             due_times = changes.find_future_due_times(connection, [run], self._context.now(connection))
             envelope = envelope.model_copy(update={"run_at": due_times.get(run["id"])})
         # If the run has dependencies and has not started, the replay inherits them.
-        rows = connection.execute(select(dependencies).where(dependencies.c.dependent_id == run_id))
+        rows = connection.execute(
+            select(dependencies).where(dependencies.c.dependent_id == run_id, dependencies.c.depends_on_id != COMMIT)
+        )
         after = tuple(After(id=row.depends_on_id, input_fields=from_json(row.input_fields)) for row in rows)
         return envelope.model_copy(update={"after": after}) if after else envelope
 

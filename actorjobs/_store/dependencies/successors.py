@@ -31,10 +31,10 @@ from actorjobs._store.schema.bulk import (
     update_runs,
 )
 from actorjobs._store.schema.tables import OrderRank, dependencies, messages, runs, schedules
-from actorjobs._store.sql.rows import Row, read_json_column
+from actorjobs._store.sql.rows import Row
 
 KEY_COLUMNS = ("id", "state", "replay_of", "replayed_as", "batch", "is_intermediate", "finished_at", "order_rank")
-_KEYS = select(*runs.c[*KEY_COLUMNS, "available_at", "unique_digest", "uniqueness_config"])
+_KEYS = select(*runs.c[*KEY_COLUMNS])
 
 _newer = runs.alias("newer_runs")
 _CANCELED_DEPENDENTS = (
@@ -55,29 +55,12 @@ class Adoption(NamedTuple):
     """Whether the member is a chain link before the last. The run's own column describes another dispatch."""
 
 
-def is_superseded(row: Row) -> bool:
-    """Return `True` if a failed run has lost its unique key to a newer run.
-
-    A run that is unique while queued otherwise keeps a digest once it is unblocked.
-    """
-    rule = read_json_column(row, "uniqueness_config", dict, [])
-    is_unique_while_queued = rule is not None and rule.get("while_") == "queued"
-    return is_unique_while_queued and row["unique_digest"] is None and row["available_at"] < BLOCKED_UNTIL
-
-
 def find_current_holders(
-    context: StoreContext,
-    connection: Connection,
-    run_ids: Iterable[str],
-    *,
-    same_payload: bool = False,
-    lock: bool = False,
+    context: StoreContext, connection: Connection, run_ids: Iterable[str], *, lock: bool = False
 ) -> dict[str, Row]:
     """Follow the successors of failed runs to the runs that now do their work.
 
-    With `same_payload`, stop at a superseded run, because its successor may have a
-    different payload. With `lock`, the returned runs cannot be given a successor until
-    the transaction ends.
+    With `lock`, the returned runs cannot be given a successor until the transaction ends.
 
     Returns:
         By the ID of each existing run, its last successor, or the run itself if it has
@@ -94,7 +77,7 @@ def find_current_holders(
         pending = {
             (run_id, row["replayed_as"])
             for run_id, row in found.items()
-            if row["replayed_as"] and row["state"] in REOPENABLE and not (same_payload and is_superseded(row))
+            if row["replayed_as"] and row["state"] in REOPENABLE
         } - visited
     return holders
 
@@ -111,7 +94,7 @@ def take_over(context: StoreContext, connection: Connection, successors: Sequenc
     new_ids = dict(successors)
     # The lock serializes concurrent replays of a run. One becomes its successor, and the
     # other is an independent run.
-    holders = find_current_holders(context, connection, new_ids, same_payload=True, lock=True)
+    holders = find_current_holders(context, connection, new_ids, lock=True)
     # `overlap=` must check the run that now does the schedule's work.
     query = select(schedules.c.name, schedules.c.last_run).where(schedules.c.namespace == context.namespace)
     scheduled = fetch_among(connection, query, schedules.c.last_run, new_ids)
@@ -151,7 +134,6 @@ def reopened_values(now: datetime) -> dict[str, Any]:
         "cancel_requested_at",
         "cancel_forced_at",
         "canceled_with",
-        "superseded_attempt",
         "reason",
         "replayed_as",
     )

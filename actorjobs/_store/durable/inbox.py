@@ -212,7 +212,7 @@ def _lock_recipients(
     run_ids = _find_recipients(context, connection, [message.recipient for message in outgoing])
     locked, skipped = lock_runs(context, connection, set(filter(None, run_ids)), skip_locked=skip_locked)
     replayed = (run_id for run_id, run in locked.items() if run["replayed_as"])
-    holders = find_current_holders(context, connection, replayed, same_payload=True)
+    holders = find_current_holders(context, connection, replayed)
     successors = {run_id: holder["id"] for run_id, holder in holders.items()}
     if successors:
         run_ids = [successors.get(run_id or "", run_id) for run_id in run_ids]

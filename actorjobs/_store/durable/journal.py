@@ -31,7 +31,6 @@ from actorjobs._store.context import (
     StoreContext,
     build_events,
     fence_conditions,
-    finished_digest,
     reads,
     record_events,
     sanitize_text,
@@ -102,7 +101,7 @@ def _release_unique_keys(connection: Connection, saved: Iterable[tuple[Fence, En
     """Keep dispatches from joining runs that have recorded a cancellation, such as that of a deadline."""
     run_ids = {fence.run_id for fence, entry in saved if entry.state == StepState.CANCELED}
     query = select(runs.c.id).where(among(runs.c.id, run_ids), runs.c.unique_digest.is_not(None))
-    update_all(connection, connection.scalars(query).all(), unique_digest=finished_digest(connection))
+    update_all(connection, connection.scalars(query).all(), unique_digest=None)
 
 
 class JournalStore(TransactionalRepository):

@@ -26,7 +26,7 @@ from actorjobs._model.journal import (
 from actorjobs._model.lifecycle import REOPENABLE
 from actorjobs._model.recovery import Recovery, decide_recovery, find_endings, select_repeatable, with_failures
 from actorjobs._model.run import Envelope, RunState, new_id
-from actorjobs._store.context import StoreContext, finished_digest
+from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.batches import detach_batches, is_created_by
 from actorjobs._store.dependencies.graph import find_journaled
 from actorjobs._store.dependencies.successors import find_current_holders
@@ -164,7 +164,7 @@ def plan_replays(
             successor would ignore a compensation.
     """
     run_ids = {succession.run_id for succession in successions.values()}
-    holders = find_current_holders(context, connection, run_ids, same_payload=True, lock=True)
+    holders = find_current_holders(context, connection, run_ids, lock=True)
     last_ids = {holder["id"] for holder in holders.values()}
     # A dispatch is a new request, which may come from an ancestor that is starting over.
     children = {index: run_id for index, (run_id, new, _) in successions.items() if new.replay_of and new.parent}
@@ -215,7 +215,7 @@ def keep_cancellations(connection: Connection, rows: Sequence[Row]) -> None:
     update_runs(
         connection, {run_id: {"cancel_requested_at": failed[run_id]["cancel_requested_at"]} for run_id in run_ids}
     )
-    update_all(connection, run_ids, unique_digest=finished_digest(connection))
+    update_all(connection, run_ids, unique_digest=None)
 
 
 def _load_decisive_entries(connection: Connection, run_ids: Iterable[str]) -> Mapping[str, list[Entry]]:

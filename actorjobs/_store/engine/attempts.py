@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Literal, TypeAlias, overload
 
@@ -16,11 +15,11 @@ from actorjobs._model.run import Outcome, RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreContext, fence_conditions, quarantine
 from actorjobs._store.engine.claim_by_id import ClaimById
-from actorjobs._store.engine.extensions import Claimer, RequeuePolicy, SettleHook
+from actorjobs._store.engine.extensions import Claimer, SettleHook
 from actorjobs._store.engine.fresh_reads import read_claimed
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import RUNNING_SQL, as_indexed, attempts, attempts_without_logs, runs, workers
-from actorjobs._store.sql.database import LockTimeout, RestartTransaction, RowLocked
+from actorjobs._store.sql.database import RestartTransaction, RowLocked
 from actorjobs._store.sql.rows import CLAIM_COLUMNS, ProgressRow, Row, is_first_success, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs.errors import StoreUnavailable
@@ -53,7 +52,6 @@ class Attempts:
         claimer: Claimer,
         hooks: Sequence[SettleHook],
         result_hook: SettleHook,
-        requeue_policy: RequeuePolicy,
     ) -> None:
         self._context = context
         self._user_transactions = user_transactions
@@ -61,7 +59,6 @@ class Attempts:
         self._hooks = [*hooks, result_hook]
         self._result_hook = result_hook
         """The only hook that also applies in a caller's transaction."""
-        self._requeue_policy = requeue_policy
 
     async def claim_due(self, requests: Sequence[ClaimRequest], owner: str) -> Sequence[ClaimResult]:
         """Claim due runs for `owner`, ordered by priority and then by due time.
@@ -81,11 +78,6 @@ class Attempts:
             if not await context.database.write(partial(self._quarantine_unclaimable, requests, owner)):
                 raise
             return await self.claim_due(requests, owner)
-        policy = self._requeue_policy
-        claims = (claim for result in results for first in result.claims for claim in (first, *first.followers))
-        if handled := list(filter(policy.handles, claims)):
-            with suppress(StoreUnavailable):  # The runs are claimed, so they must be performed.
-                await context.database.write(lambda connection: policy.after_claim(connection, handled))
         if context.cipher.keys is not None:
             context.cipher.decrypt_claims(results)
         return results
@@ -165,30 +157,14 @@ class Attempts:
         """
         database = self._context.database
         hooked = [(hook, selected) for hook in self._hooks if (selected := hook.select(settlements))]
-        policy = self._requeue_policy
-        handled = [item for item in settlements if self._needs_policy(item)]
 
         def work(connection: Connection) -> Sequence[RunState | RowLocked | None]:
-            if handled:
-                policy.before_settle(connection, handled, skip_locked=skip_locked)
             return self._write_settlements(connection, settlements, hooked, skip_locked)
 
         try:
-            return await database.write(work, only=None if hooked or handled else "one statement")
+            return await database.write(work, only=None if hooked else "one statement")
         except RestartTransaction:
-            pass
-        except (RowLocked, LockTimeout):
-            if not handled:
-                raise
-            if half := len(settlements) // 2:  # One contended run must not delay the others.
-                first = await self.settle(settlements[:half], skip_locked=skip_locked)
-                return [*first, *await self.settle(settlements[half:], skip_locked=skip_locked)]
-            if skip_locked:
-                return [RowLocked()]
-        return await self.settle(settlements, skip_locked=skip_locked)
-
-    def _needs_policy(self, settlement: Settlement) -> bool:
-        return settlement.decision.state is not RunState.SUCCEEDED and self._requeue_policy.handles(settlement.claim)
+            return await self.settle(settlements, skip_locked=skip_locked)
 
     def _write_settlements(
         self,

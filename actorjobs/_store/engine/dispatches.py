@@ -157,7 +157,9 @@ class Dispatches:
     ) -> list[Accepted | Exception]:
         """Insert envelopes as `insert` does, within an open store transaction."""
         rows = envelopes_to_rows(envelopes)
-        result = self._admission.admit(connection, envelopes, rows, key_wait_seconds or KEY_LOCK_TIMEOUT)
+        result = self._admission.admit(
+            connection, envelopes, rows, key_wait_seconds or KEY_LOCK_TIMEOUT, in_user_tx=False
+        )
         result.apply()
         return result.results
 
@@ -169,7 +171,9 @@ class Dispatches:
         """
         if tx is not None:
             return await self._user_transactions.run(
-                tx, lambda connection: self._accept_all(connection, envelopes), fast_path=self._fast_path(envelopes)
+                tx,
+                partial(self._accept_all, envelopes=envelopes, in_user_tx=True),
+                fast_path=self._fast_path(envelopes),
             )
         # Build large inserts in a thread, where they block neither the event loop nor
         # other writers.
@@ -195,23 +199,31 @@ class Dispatches:
         return results
 
     def insert_in(
-        self, envelopes: Sequence[Envelope], tx: Transaction, *, atomic: Atomic = nullcontext
+        self, envelopes: Sequence[Envelope], tx: Transaction, *, atomic: Atomic = nullcontext, in_user_tx: bool = True
     ) -> Sequence[Accepted]:
         """Insert all envelopes or none, in the caller's thread and transaction.
 
         If `tx` may be in autocommit mode, pass `atomic` to enclose the general path.
+        If it is known to be, pass `in_user_tx=False` too.
         """
         return self._user_transactions.run_sync(
             tx,
-            lambda connection: self._accept_all(connection, envelopes),
+            partial(self._accept_all, envelopes=envelopes, in_user_tx=in_user_tx),
             fast_path=self._fast_path(envelopes),
             atomic=atomic,
         )
 
     def _accept_all(
-        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows | None = None, first_index: int = 0
+        self,
+        connection: Connection,
+        envelopes: Sequence[Envelope],
+        rows: NewRows | None = None,
+        first_index: int = 0,
+        *,
+        in_user_tx: bool = False,
     ) -> list[Accepted]:
-        admission = self._admission.admit(connection, envelopes, rows or envelopes_to_rows(envelopes), KEY_LOCK_TIMEOUT)
+        rows = rows or envelopes_to_rows(envelopes)
+        admission = self._admission.admit(connection, envelopes, rows, KEY_LOCK_TIMEOUT, in_user_tx=in_user_tx)
         results = admission.results
         for index, result in enumerate(results):
             if isinstance(result, Exception):

@@ -4,7 +4,6 @@
 |----------|--------------------|------------------------------------------------|
 | dispatch | `AdmissionPolicy`  | `is_needed` returns `True` for the envelopes   |
 | claim    | `Claimer`          | `handles` returns `True` for the request       |
-| both     | `RequeuePolicy`    | `handles` returns `True` for a claim           |
 | settle   | `SettleHook`       | `select` returns some of the settlements       |
 
 The conditions are checked in memory. When none applies, a group of runs keeps the fast
@@ -19,7 +18,7 @@ from typing import Protocol
 
 from sqlalchemy import Connection
 
-from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, Settlement
+from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Accepted, Envelope
 from actorjobs._store.sql.new_rows import NewRows
 
@@ -51,12 +50,18 @@ class AdmissionPolicy(Protocol):
         ...
 
     def admit(
-        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float
+        self,
+        connection: Connection,
+        envelopes: Sequence[Envelope],
+        rows: NewRows,
+        lock_timeout: float,
+        *,
+        in_user_tx: bool,
     ) -> AdmissionResult:
         """Insert each row, or resolve its envelope to an existing run or an error.
 
         Implementations must also accept envelopes for which `is_needed` returns
-        `False`.
+        `False`. `in_user_tx` means that the application decides when the transaction ends.
 
         Raises:
             LockTimeout: Another transaction held a lock for longer than `lock_timeout`
@@ -89,26 +94,5 @@ class SettleHook(Protocol):
 
         Raises:
             RestartTransaction: The engine should roll back and settle again.
-        """
-        ...
-
-
-class RequeuePolicy(Protocol):
-    """A policy for runs whose right to another attempt depends on other runs."""
-
-    def handles(self, claim: Claim) -> bool:
-        """Return `True` if the policy applies to the run."""
-        ...
-
-    def after_claim(self, connection: Connection, claims: Sequence[Claim]) -> None:
-        """Process committed claims in a separate transaction, which is not retried."""
-        ...
-
-    def before_settle(self, connection: Connection, settlements: Sequence[Settlement], *, skip_locked: bool) -> None:
-        """Prepare runs that have not succeeded, in the transaction that settles them.
-
-        Raises:
-            RowLocked: Another transaction is changing one of the runs involved.
-            LockTimeout: Another transaction holds a lock, and `skip_locked` is set.
         """
         ...

@@ -9,17 +9,16 @@ from functools import cache, partial
 from operator import itemgetter
 from typing import NamedTuple, TypeAlias
 
-from sqlalchemy import Connection, select, update
+from sqlalchemy import Connection, insert, select, update
 
 from actorjobs._codec.encryption import is_encrypted, missing_key_error, parse_key_id
 from actorjobs._jobs.dispatch.chain import find_foreign_links
 from actorjobs._jobs.dispatch.envelopes import Envelopes, shared_views
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.lifecycle import REOPENABLE
-from actorjobs._model.run import Accepted, Envelope, RunState, describe_state, has_exclusive_key
-from actorjobs._model.transaction import STORE_CONNECTION
+from actorjobs._model.run import Accepted, Deferred, Envelope, RunState, describe_state, has_exclusive_key
 from actorjobs._store.context import StoreContext, build_events, record_events
-from actorjobs._store.dependencies.graph import find_journaled
+from actorjobs._store.dependencies.graph import COMMIT, find_journaled
 from actorjobs._store.dependencies.references import (
     as_blocked,
     check_dependencies,
@@ -30,18 +29,17 @@ from actorjobs._store.dependencies.successors import find_current_holders, take_
 from actorjobs._store.durable.rewind import ReplayRefused, Succession, copy_journal, plan_replays
 from actorjobs._store.engine.dispatches import CONFLICT_VANISHED, find_inserted
 from actorjobs._store.engine.extensions import AdmissionResult
+from actorjobs._store.lifecycle.deferral import defer, find_deferrable
 from actorjobs._store.lifecycle.uniqueness import (
     OVERDUE_COLUMNS,
-    delay_until_commit,
     find_replaceable,
-    is_unique_while_queued,
     lock_duplicates,
     release_overdue,
     replace,
 )
-from actorjobs._store.schema.bulk import MAX_LIST_SIZE, lock_rows, update_runs
+from actorjobs._store.schema.bulk import MAX_LIST_SIZE, insert_rows, lock_rows, update_runs
 from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import runs
+from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.new_rows import NewRows, NewRun
 from actorjobs._store.sql.rows import Row
 from actorjobs._store.versions.keys import fetch_holders, is_repeated
@@ -116,6 +114,8 @@ class _Result:
     """The `deduplication_key` of each run that starts over after a compensation, by run ID."""
     released: dict[int, _Release] = field(default_factory=dict[int, _Release])
     """The idempotency key that each envelope has freed, by position."""
+    deferred: set[str] = field(default_factory=set[str])
+    """The IDs of the runs that acquire their unique keys after the commit."""
 
     def plan_successors(self, successions: Mapping[int, Succession]) -> dict[int, ReplayRefused]:
         """Choose the keys of runs that repeat others, and return the errors that forbid it."""
@@ -131,6 +131,8 @@ class _Result:
         self.inserted.append(new)
         if envelope.replay_of is not None:
             self.successors.append((envelope.replay_of, row["id"]))
+        if row["id"] in self.deferred:
+            return Deferred(run_id=row["id"], existing=False)
         return Accepted(run_id=row["id"], existing=False)
 
     def _renew_keys(self, run_ids: Iterable[tuple[str, Envelope]]) -> None:
@@ -167,6 +169,9 @@ class _Result:
             self.restore_keys(index for index in free if isinstance(self.results[index], Exception))
             record_events(self.connection, *(release.events for release in self.released.values()))
         self._renew_keys((row["id"], envelope) for envelope, row in self.inserted)
+        deferred = [result.run_id for result in self.results if isinstance(result, Deferred)]
+        rows = [{"depends_on_id": COMMIT, "dependent_id": run_id} for run_id in deferred]
+        insert_rows(self.connection, insert(dependencies), rows)
         take_over(self.context, self.connection, self.successors)
         for envelope, row in self.inserted if self.successors else ():
             if envelope.replay_of is not None and envelope.replay_from is not None:
@@ -192,7 +197,13 @@ class Admission:
         return envelope.unique is not None or envelope.dispatched_by is not None or has_dependencies(envelope)
 
     def admit(
-        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float
+        self,
+        connection: Connection,
+        envelopes: Sequence[Envelope],
+        rows: NewRows,
+        lock_timeout: float,
+        *,
+        in_user_tx: bool,
     ) -> AdmissionResult:
         """Validate and insert the envelopes, and resolve conflicts with other runs."""
         uniform = isinstance(envelopes, Envelopes)
@@ -202,6 +213,9 @@ class Admission:
         if has_references:
             envelopes, rows = self._validate(connection, envelopes, rows, result)
         valid = {index: (envelopes[index], row) for index, row in enumerate(rows) if not isinstance(row, Exception)}
+        for index in find_deferrable(self._context, connection, valid, in_user_tx=in_user_tx):
+            valid[index] = defer(valid[index])
+            result.deferred.add(valid[index][1]["id"])
 
         has_keys = any(has_exclusive_key(envelope) for envelope, _ in valid.values())
         with self._context.dialect.lock_timeout_scope(connection, lock_timeout) if has_keys else nullcontext():
@@ -367,7 +381,7 @@ class Admission:
         modes = {
             index: Unique.from_json(envelope.unique).on_conflict
             for index, (envelope, row) in new.items()
-            if row["unique_digest"]
+            if row["unique_digest"] and envelope.unique
         }
         replacing = {index: new[index] for index, mode in modes.items() if mode == "replace"}
         duplicates = lock_duplicates(self._context, connection, replacing)
@@ -379,14 +393,6 @@ class Admission:
         unchanged = {index: row for index, row in duplicates.items() if row["id"] not in replaceable}
         for index in release_overdue(self._context, connection, unchanged):
             del duplicates[index]  # The next insert takes the key.
-        if STORE_CONNECTION not in connection.info:  # The run must see what the caller's transaction writes.
-            joined = {
-                index: row
-                for index, row in duplicates.items()
-                if modes[index] == "return" and is_unique_while_queued(new[index][0])
-            }
-            for index in delay_until_commit(connection, joined):
-                del duplicates[index]  # The next insert takes the key.
         for index, duplicate in duplicates.items():
             if modes[index] == "raise":
                 outcomes[index] = DuplicateRun(

@@ -12,21 +12,20 @@ from actorjobs._codec.encryption import check_decrypted
 from actorjobs._model.journal import StepState
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import BLOCKED_UNTIL, Envelope, RunState, Transition
-from actorjobs._store.context import StoreContext, build_events, finished_digest, record_events, sanitize_text
+from actorjobs._store.context import StoreContext, build_events, record_events, sanitize_text
 from actorjobs._store.dependencies.batches import reopen_batches
 from actorjobs._store.dependencies.graph import find_journaled
 from actorjobs._store.dependencies.successors import (
     block_again,
-    is_superseded,
     reopened_values,
     restore_dependents,
 )
 from actorjobs._store.durable.compensations import HAS_COMPENSATED, IS_COMPENSATION
 from actorjobs._store.durable.wakeups import wake
-from actorjobs._store.lifecycle.supersession import Supersession, is_released_at_start, keeps_latest
 from actorjobs._store.lifecycle.uniqueness import (
     acquire_unique_keys,
     describe_as_dispatch,
+    has_released_key,
     is_past_expiry,
 )
 from actorjobs._store.limits.positions import is_holder, pin
@@ -73,12 +72,12 @@ def cancel(
     cause = {"reason": sanitize_text(reason), "canceled_with": canceled_with}
     if finished:
         ended = {"state": RunState.CANCELED.value, "finished_at": now}
-        _change_all(connection, finished, **ended, **cause, unique_digest=finished_digest(connection))
+        _change_all(connection, finished, **ended, **cause, unique_digest=None)
         record_events(connection, build_events(finished, "canceled", RunState.CANCELED, now, reason, by))
     if requested:
         values = {"cancel_requested_at": now, "cancel_forced_at": now if force else None}
-        freed = finished_digest(connection)  # A later dispatch must not join a run that is being canceled.
-        _change_all(connection, requested, **values, **cause, unique_digest=freed)
+        # A later dispatch must not join a run that is being canceled.
+        _change_all(connection, requested, **values, **cause, unique_digest=None)
         wake(connection, requested, now)
     for state in {row["state"] for row in requested}:
         group = [row for row in requested if row["state"] == state]
@@ -98,7 +97,7 @@ def finish_blocked(
     connection: Connection, rows: Sequence[Row], state: RunState, now: datetime, causes: Mapping[str, Cause]
 ) -> None:
     """Cancel or dead-letter blocked runs that can never start, each for its own reason."""
-    _change_all(connection, rows, state=state.value, finished_at=now, unique_digest=finished_digest(connection))
+    _change_all(connection, rows, state=state.value, finished_at=now, unique_digest=None)
     values: dict[str, Row] = {}
     for row in rows:
         cause = causes[row["id"]]
@@ -164,6 +163,7 @@ def reschedule(
     """
     pin(connection, rows, now)
     unique = [row for row in rows if row["uniqueness_config"] is not None and not row["cancel_requested_at"]]
+    unique = [row for row in unique if not has_released_key(row)]
     displaced = [row for row in unique if row["unique_digest"] is None or is_past_expiry(row, now)]
     journaled = find_journaled(connection, [row["id"] for row in displaced])
     rejected = _reacquire_unique_keys(context, connection, [row for row in displaced if row["id"] not in journaled])
@@ -191,7 +191,7 @@ def _block_dependents(connection: Connection, rows: Sequence[Row], now: datetime
 
 def _replaced_error(run_id: str, successor_id: str) -> DuplicateRun:
     return DuplicateRun(
-        f"Run {run_id} was replaced by run {successor_id}. Retry the newer run instead.", run_id=successor_id
+        f"Run {run_id} was replaced by run {successor_id}. Retry that run instead.", run_id=successor_id
     )
 
 
@@ -200,10 +200,10 @@ def _change_all(connection: Connection, rows: Sequence[Row], **values: Any) -> N
 
 
 def _find_resuming_without_key(connection: Connection, rows: Sequence[Row]) -> set[str]:
-    """Return the IDs of the durable runs that have released their keys for good, or must finish compensating."""
+    """Return the IDs of the runs that have released their keys for good, or must finish compensating."""
     if not rows:
         return set()
-    released = find_journaled(connection, [row["id"] for row in rows if is_released_at_start(row["unique_digest"])])
+    released = [row["id"] for row in rows if has_released_key(row)]
     unfinished = select(steps.c.run_id).where(IS_COMPENSATION, steps.c.state != StepState.DONE.value)
     return {*released, *connection.scalars(unfinished.where(among(steps.c.run_id, [row["id"] for row in rows])))}
 
@@ -214,29 +214,11 @@ def _reacquire_unique_keys(
     """Give unique runs their keys again, and return an error by run ID for each conflict."""
     check_decrypted(*(row[name] for row in rows for name in ("payload", "constructor_args")))
     wanted = {row["id"]: describe_as_dispatch(context, row, row["payload"]) for row in rows}
-    reasons: dict[str, str] = {}
     for row in rows:
         envelope, new = wanted[row["id"]]
-        if is_superseded(row):
-            reasons.setdefault(row["id"], f"Run {row['id']} was superseded by a newer run with the same unique key.")
         new["unique_digest"] = digest_at(new["unique_digest"], envelope.unique, row["inserted_at"])
-    errors = {run_id: DuplicateRun(reason, run_id=run_id) for run_id, reason in reasons.items()}
-    eligible = [run for run_id, run in wanted.items() if run_id not in errors]
-    # The first of several duplicates gets the key. If they can supersede each other, that must be the newest.
-    positions = {
-        row["id"]: (row["inserted_at"], row["id"]) for row in rows if is_released_at_start(row["unique_digest"])
-    }
-    eligible.sort(key=lambda run: positions.get(run[0].id, ()), reverse=True)
-    for run_id, holder_id in acquire_unique_keys(context, connection, eligible).items():
-        errors[run_id] = _held_key_error(wanted[run_id][0], holder_id)
-    # Look for newer runs only now, because none can start while these runs hold the keys.
-    queued = [row for row in rows if row["id"] in positions and row["id"] not in errors]
-    successors = Supersession(context).find_successors(connection, queued)
-    errors |= {run_id: _replaced_error(run_id, newer_id) for run_id, newer_id in successors.items()}
-    # A dispatch must not join a run that is partly done.
-    started = [row["id"] for row in queued if row["attempt"] and not keeps_latest(row)]
-    update_all(connection, {*successors, *started}, unique_digest=finished_digest(connection))
-    return errors
+    conflicts = acquire_unique_keys(context, connection, list(wanted.values()))
+    return {run_id: _held_key_error(wanted[run_id][0], holder_id) for run_id, holder_id in conflicts.items()}
 
 
 def _held_key_error(run: Envelope, holder_id: str) -> DuplicateRun:

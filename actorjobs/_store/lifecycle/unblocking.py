@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
+from operator import itemgetter
 from typing import Any, NamedTuple, TypeAlias
 
 import orjson
@@ -37,6 +38,7 @@ from actorjobs._store.dependencies.batches import (
 )
 from actorjobs._store.dependencies.graph import (
     BATCH_SIZE,
+    COMMIT,
     IS_BLOCKED,
     WITH_UPSTREAM,
     find_affected,
@@ -47,14 +49,15 @@ from actorjobs._store.dependencies.graph import (
 from actorjobs._store.dependencies.successors import find_current_holders, restore_dependents, substitute
 from actorjobs._store.durable.inbox import adopt_messages
 from actorjobs._store.durable.wakeups import signal_waits
+from actorjobs._store.lifecycle.deferral import DISPATCH_ORDER, find_overtaking
 from actorjobs._store.lifecycle.transitions import Cause, finish_blocked
 from actorjobs._store.lifecycle.uniqueness import describe_as_dispatch, start_unique
 from actorjobs._store.records import RunSummary, UnblockResult
 from actorjobs._store.reports import Dependency
-from actorjobs._store.schema.bulk import delete_among, lock_rows, update_runs
+from actorjobs._store.schema.bulk import delete_among, delete_rows, lock_rows, update_runs
 from actorjobs._store.schema.columns import among, read_id, unindexed
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, batches, dependencies, runs
-from actorjobs._store.sql.new_rows import NewRun
+from actorjobs._store.sql.new_rows import NewRun, add_timestamps
 from actorjobs._store.sql.rows import Row, row_to_summary
 from actorjobs._store.versions.results import is_other_version
 from actorjobs.errors import ActorJobsError
@@ -65,6 +68,9 @@ Candidates: TypeAlias = tuple[Collection[str], Collection[str]]
 SMALL_TABLE_ROWS = 200
 """The number of dependency rows below which `unblock` reads the whole table."""
 CORRUPT_INPUT_REASON = "corrupt: the payload or the result of a dependency cannot be read"
+
+_TIMING_COLUMNS = ("state", "available_at", "expires_at", "expires_in", "uniqueness_config")
+"""The columns that a deferred run gets back when it acquires its unique key."""
 
 _ANY_PENDING = text(f"""
 SELECT 'dependency' FROM (SELECT depends_on_id FROM actorjobs_dependencies LIMIT 1) found
@@ -89,12 +95,12 @@ _BLOCKED = (
 )
 _LOCK_BLOCKED = (
     select(
-        *runs.c["id", "queue", "job"],
+        *runs.c["id", "queue", "job", "tenant", "unique_digest"],
         (runs.c.attempt + 1).label("next_attempt"),
         (runs.c.seq + 1).label("next_seq"),
         runs.c.uniqueness_config.is_not(None).label("is_unique"),
     )
-    .where(among(runs.c.id), unindexed(*IS_BLOCKED))
+    .where(among(runs.c.id), unindexed(runs.c.namespace == bindparam("namespace"), *IS_BLOCKED))
     .with_for_update(skip_locked=True)
 )
 _RUN_DEPENDENCIES = select(dependencies.c.dependent_id, dependencies.c.depends_on_id).join(
@@ -124,7 +130,12 @@ _HAS_PENDING_DEPENDENCY = (
     .correlate(dependencies)
     .exists()
 )
-_RESOLVED = _BLOCKED.where(runs.c.namespace == bindparam("namespace"), ~_HAS_PENDING_DEPENDENCY).limit(BATCH_SIZE)
+_RESOLVED = (
+    _BLOCKED.add_columns(*runs.c[DISPATCH_ORDER])
+    .where(runs.c.namespace == bindparam("namespace"), ~_HAS_PENDING_DEPENDENCY)
+    .order_by(*runs.c[DISPATCH_ORDER])
+    .limit(BATCH_SIZE)
+)
 """The query for blocked runs that have no pending dependencies left."""
 
 
@@ -283,7 +294,8 @@ def _find_actions(context: StoreContext, connection: Connection, batch_ids: Coll
 
 def _advance_runs(context: StoreContext, connection: Connection, run_ids: list[str]) -> UnblockResult:
     """Unblock, cancel or dead-letter the runs that no longer need to wait."""
-    locked = {row["id"]: row for row in connection.execute(_LOCK_BLOCKED, {"ids": run_ids}).mappings()}
+    rows = connection.execute(_LOCK_BLOCKED, {"ids": run_ids, "namespace": context.namespace})
+    locked = {row["id"]: row for row in rows.mappings()}
     decisions = _decide_locked(connection, sorted(locked))
     causes = {run_id: cause for run_id, cause in decisions.items() if cause is not None}
     ready = [run_id for run_id in decisions if run_id not in causes]
@@ -291,6 +303,8 @@ def _advance_runs(context: StoreContext, connection: Connection, run_ids: list[s
     causes |= dict.fromkeys(inputs.corrupt, Cause(CORRUPT_INPUT_REASON))
     skipped = inputs.deferred.union(inputs.rejected, inputs.corrupt)
     free = [locked[run_id] for run_id in ready if run_id not in skipped]
+    overtaking = find_overtaking(context, connection, free)
+    free = [row for row in free if row["id"] not in overtaking]
     # Read the time last, so that it is not earlier than any change observed above.
     now = context.now(connection)
     due, canceled = _start(context, connection, free, inputs.merged, now)
@@ -323,13 +337,17 @@ def _lock(connection: Connection, table: Table, ids: Collection[str]) -> set[str
     return set(connection.execute(query).scalars())
 
 
-_DEPENDENCIES = select(
-    dependencies.c.dependent_id.label("run_id"),
-    dependencies.c.depends_on_id,
-    batches.c.id.is_not(None).label("is_batch"),
-    func.coalesce(batches.c.name, upstream_runs.c.job).label("name"),
-    func.coalesce(batches.c.state, upstream_runs.c.state).label("state"),
-).select_from(WITH_UPSTREAM)
+_DEPENDENCIES = (
+    select(
+        dependencies.c.dependent_id.label("run_id"),
+        dependencies.c.depends_on_id,
+        batches.c.id.is_not(None).label("is_batch"),
+        func.coalesce(batches.c.name, upstream_runs.c.job).label("name"),
+        func.coalesce(batches.c.state, upstream_runs.c.state).label("state"),
+    )
+    .select_from(WITH_UPSTREAM)
+    .where(dependencies.c.depends_on_id != COMMIT)
+)
 
 
 def _fetch_dependencies(connection: Connection, query: Any) -> list[Dependency]:
@@ -340,7 +358,7 @@ def _fetch_dependencies(connection: Connection, query: Any) -> list[Dependency]:
 _UNMET = (
     select(dependencies.c.dependent_id, dependencies.c.depends_on_id, upstream_runs.c.state, batches.c.id)
     .select_from(WITH_UPSTREAM)
-    .where(among(dependencies.c.dependent_id))
+    .where(among(dependencies.c.dependent_id), dependencies.c.depends_on_id != COMMIT)
     .where(or_(upstream_runs.c.state.is_(None), upstream_runs.c.state != RunState.SUCCEEDED.value))
     .where(or_(batches.c.state.is_(None), batches.c.state != BatchState.SUCCEEDED.value))
 )
@@ -396,17 +414,24 @@ def _start_unique(
     rows = context.fetch_by_id(connection, select(runs), values, lock=True)
     new: list[NewRun] = []
     causes: dict[str, Cause] = {}
-    for run_id, row in rows.items():
+    updates = dict(values)
+    for row in sorted(rows.values(), key=itemgetter(*DISPATCH_ORDER)):
+        run_id = row["id"]
         try:
             payload = context.cipher.decrypt(run_id, values[run_id].get("payload", row["payload"]))
             envelope, new_row = describe_as_dispatch(context, row, payload)
-            new.append((envelope, new_row | {"input_from": values[run_id].get("input_from")}))
         except ActorJobsError as error:
             causes[run_id] = Cause(f"its unique key could not be acquired: {error}")
-    duplicates = start_unique(context, connection, new, values, now)
+            continue
+        new.append((envelope, new_row | {"input_from": values[run_id].get("input_from")}))
+        if envelope.run_at is not None:  # The run was deferred.
+            timed = add_timestamps(new[-1], now, lambda at: at)
+            updates[run_id] = {**values[run_id], **{name: timed[name] for name in _TIMING_COLUMNS}}
+    duplicates = start_unique(context, connection, new, updates, now)
     for run_id, other in duplicates.items():
         causes[run_id] = Cause(f"duplicate of run {other}, which does the work instead")
     canceled = _finish(connection, causes, RunState.CANCELED, now)
+    delete_rows(connection, dependencies, ({"depends_on_id": COMMIT, "dependent_id": run_id} for run_id in duplicates))
     substitute(context, connection, [(rows[run_id], other) for run_id, other in duplicates.items()])
     return canceled
 
@@ -444,7 +469,7 @@ _INPUTS = (
         upstream_runs.c.reason.label("upstream_reason"),
     )
     .join(runs, runs.c.id == dependencies.c.dependent_id)
-    .join(upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id)
+    .outerjoin(upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id)
     .where(among(dependencies.c.dependent_id))
     .where(or_(dependencies.c.input_fields.is_not(None), runs.c.uniqueness_config.is_not(None)))
 )

@@ -5,8 +5,7 @@ does not acquire its key until it is unblocked, because its payload may be incom
 until then.
 
 The digest of a run that is unique only while queued ends with "q". A claim replaces the
-"q" with the run's ID, which frees the key for a newer run. The started run takes the
-key back only if a dispatch would replace it. See `supersession.py`.
+"q" with the run's ID, which frees the key for a newer run. The run never takes it back.
 """
 
 from __future__ import annotations
@@ -24,9 +23,10 @@ from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.lifecycle import TERMINAL, WAITING, advance
 from actorjobs._model.payload_fingerprint import build_fingerprint
 from actorjobs._model.retry import find_deadline_start
-from actorjobs._model.run import Envelope, RunState, Transition, parse_trace_id
-from actorjobs._store.context import StoreContext, build_events, finished_digest, record_events
+from actorjobs._model.run import RunState, Transition, parse_trace_id
+from actorjobs._store.context import StoreContext, build_events, record_events
 from actorjobs._store.dependencies.graph import find_journaled
+from actorjobs._store.lifecycle.deferral import restore_timing
 from actorjobs._store.schema.bulk import (
     Change,
     delete_rows,
@@ -43,7 +43,7 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.search.history import fetch_manual_retries
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, digest_at, envelope_to_row
-from actorjobs._store.sql.rows import Row, row_to_envelope
+from actorjobs._store.sql.rows import Row, read_json_column, row_to_envelope
 from actorjobs._store.versions.keys import fetch_holders
 from actorjobs.errors import PayloadInvalid
 
@@ -75,8 +75,10 @@ _REPLACED_COLUMNS = (
 _WITHHELD = "The message was removed, because another dispatch has replaced the payload. See the worker's log."
 
 
-def is_unique_while_queued(envelope: Envelope) -> bool:
-    return envelope.unique is not None and envelope.unique.get("while_") == "queued"
+def has_released_key(row: Row) -> bool:
+    """Return `True` if a run is unique only while queued, and has started."""
+    rule = read_json_column(row, "uniqueness_config", dict, [])
+    return bool(row["attempt"]) and rule is not None and rule.get("while_") == "queued"
 
 
 def lock_duplicates(context: StoreContext, connection: Connection, new: Mapping[K, NewRun]) -> dict[K, Row]:
@@ -97,7 +99,7 @@ def release_overdue(context: StoreContext, connection: Connection, duplicates: M
     now = context.now(connection)
     overdue = _find_overdue(context, connection, limited, now)
     locked = lock_rows(connection, select(*runs.c["id", "job", *OVERDUE_COLUMNS]), overdue)
-    update_all(connection, _find_overdue(context, connection, locked, now), unique_digest=finished_digest(connection))
+    update_all(connection, _find_overdue(context, connection, locked, now), unique_digest=None)
     return {index for index, row in duplicates.items() if row["id"] in overdue}
 
 
@@ -122,14 +124,6 @@ def _find_overdue(context: StoreContext, connection: Connection, rows: Sequence[
         if (now - start).total_seconds() >= deadline:
             overdue.add(row["id"])
     return overdue
-
-
-def delay_until_commit(connection: Connection, duplicates: Mapping[K, Row]) -> set[K]:
-    """Keep waiting runs from starting before the commit, and return those that no longer wait."""
-    query = select(runs.c.id, runs.c.unique_digest)
-    locked = lock_rows(connection, query, (row["id"] for row in duplicates.values()), shared=True)
-    digests = {row["id"]: row["unique_digest"] for row in locked}
-    return {index for index, row in duplicates.items() if digests.get(row["id"]) != row["unique_digest"]}
 
 
 def replace(context: StoreContext, connection: Connection, replacements: Sequence[tuple[Row, NewRun]]) -> None:
@@ -277,6 +271,7 @@ def describe_as_dispatch(context: StoreContext, row: Row, payload: str) -> NewRu
         InvalidOption: The run's options are no longer valid.
     """
     rule = decode(row["uniqueness_config"])
+    timing = rule.pop("timing", None)
     full_payload: Any = decode(payload)
     # A chain link's stored payload omits the defaults of any fields that the previous
     # link's result may fill.
@@ -290,6 +285,8 @@ def describe_as_dispatch(context: StoreContext, row: Row, payload: str) -> NewRu
         "payload": full_payload,
     }
     envelope = row_to_envelope(row).model_copy(update=overrides)
+    if timing is not None:
+        envelope = restore_timing(envelope, timing, row["inserted_at"])
     return envelope, envelope_to_row(envelope)
 
 
@@ -298,7 +295,7 @@ def start_unique(
 ) -> dict[str, str]:
     """Acquire the unique keys of runs whose dependencies have finished.
 
-    A run that gets its key is updated with its `values`.
+    A run that gets its key is updated with its `values`. Pass the runs in dispatch order.
 
     Returns:
         The ID of the duplicate that does the work instead, by the ID of each other run.

@@ -249,10 +249,10 @@ class PartitionClaimer:
         assignments: dict[str, str] = {}
         # Runs of the same kind share a partition key, unless their limits depend on the payload.
         keys_by_kind: dict[Any, str] = {}
-        for run_id, job, version, tenant, priority, payload in rows:
+        for run_id, job, version, tenant, priority, payload, constructor_args in rows:
             kind = run_id if partitions.reads_payload(job, request.queue) else (job, tenant, priority)
             if kind not in keys_by_kind:
-                run = request.queue, run_id, job, version, tenant, priority, payload
+                run = request.queue, run_id, job, version, tenant, priority, payload, constructor_args
                 keys_by_kind[kind] = compute_partition_key(self._context, run)
             assignments[run_id] = keys_by_kind[kind]
         self._sql.assign(scan.connection, assignments)

@@ -125,15 +125,15 @@ WHERE namespace = :ns AND {in_list(column="queue", name="queues")} AND {WAITING_
         """Return the IDs of the runs, grouped by the key that the current code gives them."""
         context = self._context
         syntax = context.dialect.syntax
-        query = f"""SELECT queue, id, job, version, tenant, priority, payload, order_key FROM actorjobs_runs
-WHERE {syntax.in_ids} ORDER BY id {lock}"""
+        query = f"""SELECT queue, id, job, version, tenant, priority, payload, constructor_args, order_key
+FROM actorjobs_runs WHERE {syntax.in_ids} ORDER BY id {lock}"""
         rows: list[Any] = list(connection.execute(statement(syntax, query), {"ids": syntax.pack_ids(run_ids)}))
         by_key: dict[str, list[str]] = {}
-        for queue, stored_id, job, version, tenant, priority, payload, stored_key in rows:
+        for queue, stored_id, job, version, tenant, priority, payload, constructor_args, stored_key in rows:
             # A newer release may have dispatched the run, with another version.
             definition = context.jobs.definitions.get(job)
             run_id = read_id(stored_id)
-            run = queue, run_id, job, version, tenant, priority, payload
+            run = queue, run_id, job, version, tenant, priority, payload, constructor_args
             key = PartitionKey.parse(compute_partition_key(context, run)).order_key or ""
             if definition is None or version <= definition.version or (stored_key is None and has_order_value(key)):
                 by_key.setdefault(key, []).append(run_id)

@@ -232,7 +232,7 @@ WHERE {in_queue}
 ORDER BY partition_key, available_at LIMIT :most""")
         self._within = [
             f"""
-SELECT id, job, version, tenant, priority, payload FROM {due}
+SELECT id, job, version, tenant, priority, payload, constructor_args FROM {due}
 WHERE {in_queue} AND {waiting} AND {self._in_list("partition_key", "keys")}
   AND priority IN (0, 1, 2, 3, 4, 5, 6, 7, 8, 9) AND available_at <= {now}
   AND {self._in_list("job", "jobs")} AND (version = 1 OR version <= {syntax.version})

@@ -9,17 +9,24 @@ from actorjobs._store.context import StoreContext
 from actorjobs._store.sql.rows import read_json_column
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
-StoredRun: TypeAlias = tuple[str, str, str, int, str, int, str]
-"""A run's queue, ID, job, version, tenant, priority, and payload."""
+StoredRun: TypeAlias = tuple[str, str, str, int, str, int, str, str | None]
+"""A run's queue, ID, job, version, tenant, priority, payload, and constructor arguments."""
 
 
 def compute_partition_key(context: StoreContext, run: StoredRun) -> str:
     """Return the partition key that this process's limits give a stored run."""
-    queue, run_id, job, version, tenant, priority, stored = run
+    queue, run_id, job, version, tenant, priority, payload, constructor_args = run
     # Decrypted here rather than on fetch, because most payloads are never read.
-    payload = read_json_column({"payload": context.cipher.decrypt(run_id, stored)}, "payload", object, [])
+    row = context.cipher.decrypt_row({"id": run_id, "payload": payload, "constructor_args": constructor_args})
     envelope = Envelope.model_construct(
-        id=run_id, job=job, version=version, queue=queue, tenant=tenant or None, priority=priority, payload=payload
+        id=run_id,
+        job=job,
+        version=version,
+        queue=queue,
+        tenant=tenant or None,
+        priority=priority,
+        payload=read_json_column(row, "payload", object, []),
+        constructor_args=read_json_column(row, "constructor_args", dict, []) or {},
     )
     with suppress_instrumentation(suppress=False):  # `upcast` and `by=` are application code.
         return context.partitions.compute_key(envelope, strict=False)

@@ -77,32 +77,17 @@ Such a run is partly done, even while it is suspended, so a newer duplicate neve
 replaces it.
 """
 
-UNCLAIMED_DIGEST = f"""CASE WHEN unique_digest IS NULL THEN NULL
-  WHEN generation > 1 OR {HAS_STEPS_SQL} THEN unique_digest
-  WHEN attempt > 1 AND replace(uniqueness_config, '"replace"', '') = uniqueness_config THEN unique_digest
+UNCLAIMED_DIGEST = f"""CASE WHEN unique_digest IS NULL OR attempt > 1 THEN unique_digest
   ELSE replace(unique_digest, {{id}}, '{DigestKind.QUEUED}') END"""
 """The unique digest of a run whose claim is undone, with the key if the run held it."""
-
-FINISHED_DIGEST = (
-    f"CASE WHEN {_DIGEST_KIND} IN ('{DigestKind.ACTIVE}', '{DigestKind.PERIOD}') THEN NULL ELSE {STARTED_DIGEST} END"
-)
-"""The unique digest of a finished run, which frees its unique key."""
-
-SUCCEEDED_DIGEST = f"CASE WHEN {_DIGEST_KIND} = '{DigestKind.ACTIVE}' THEN NULL ELSE {STARTED_DIGEST} END"
-"""The unique digest of a successful run.
-
-The run keeps its unique key only if it is unique per period.
-"""
 
 DURATION_BUCKETS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0)
 """The upper bounds of the histogram buckets for attempt durations, in seconds."""
 
-TO_CANCEL_SQL = f"""(cancel_forced_at IS NOT NULL OR ((cancel_requested_at IS NOT NULL OR
-  (unique_digest IS NULL AND uniqueness_config IS NOT NULL)) AND NOT {HAS_STEPS_SQL}))"""
+TO_CANCEL_SQL = f"(cancel_forced_at IS NOT NULL OR (cancel_requested_at IS NOT NULL AND NOT {HAS_STEPS_SQL}))"
 """The condition that a running run will be canceled unless it succeeds.
 
-Either cancellation was requested, or a newer duplicate has superseded it. A run with a
-journal continues so that it can compensate, unless the cancellation was forced.
+A run with a journal continues so that it can compensate, unless the cancellation was forced.
 """
 
 KEEPS_REASON_SQL = "(cancel_requested_at IS NOT NULL AND {state} NOT IN ('succeeded', 'dead_lettered'))"
@@ -163,10 +148,10 @@ class OrderRank(IntEnum):
     """The run is a dead letter that blocks the runs behind its recorded position."""
 
 
-def settled_digest_sql(id_text: str, *, state: str, is_finished: str) -> str:
-    """Build the unique digest of a run after a settlement, from SQL expressions."""
-    return f"""CASE WHEN {state} = 'succeeded' THEN {SUCCEEDED_DIGEST}
-  WHEN {is_finished} THEN {FINISHED_DIGEST} ELSE unique_digest END""".format(id=id_text)
+def settled_digest_sql(*, state: str, is_finished: str) -> str:
+    """Build the unique digest of a run after a settlement. A success keeps the key of its period."""
+    return f"""CASE WHEN {state} = 'succeeded' AND {_DIGEST_KIND} = '{DigestKind.PERIOD}' THEN unique_digest
+  WHEN {is_finished} THEN NULL ELSE unique_digest END"""
 
 
 def as_indexed(condition: str) -> Any:
@@ -256,7 +241,6 @@ runs = Table(
     Column("attempt_timeout", Double),  # The timeout of the latest attempt. `timeout` is only the dispatch's override.
     Column("expires_in", Double),  # A reschedule needs it to move `expires_at`.
     Column("canceled_with", Uuid),  # The run or batch whose end canceled this dependent. Its retry restores this run.
-    Column("superseded_attempt", Integer),  # The attempt during which a newer duplicate started.
     Column("is_intermediate", Flag),  # True for a chain link in `batch` before the last. Ignored without a batch.
 )
 

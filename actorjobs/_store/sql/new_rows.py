@@ -214,3 +214,12 @@ def digest_at(digest: str | None, unique: Mapping[str, Any] | None, at: datetime
     seconds = tick if isinstance(tick, int | float) else (at - EPOCH).total_seconds()
     number = math.floor(seconds / period)  # `//` can round differently than PostgreSQL.
     return str(parsed._replace(period=str(number)))
+
+
+def find_period_end(row: Mapping[str, Any]) -> datetime | None:
+    """Return the end of the period whose unique key a stored run holds, if any."""
+    try:
+        number = int(UniqueDigest.parse(row["unique_digest"]).period or "")
+        return EPOCH + timedelta(seconds=(number + 1) * decode(row["uniqueness_config"])["period"])
+    except (ActorJobsError, LookupError, OverflowError, TypeError, ValueError):  # There is none, or the row is corrupt.
+        return None

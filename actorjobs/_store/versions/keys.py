@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import itemgetter
-from typing import TypeAlias, TypeVar
+from typing import TypeVar
 
 from sqlalchemy import Connection, select
 
@@ -21,30 +21,26 @@ from actorjobs.errors import RunStateConflict, WorkerIncompatible
 
 K = TypeVar("K")
 
-Lookup: TypeAlias = tuple[Envelope, str, str]
-"""An envelope, and an inclusive range of the keys of its job and tenant."""
-
 
 def fetch_in_ranges(
     context: StoreContext,
     connection: Connection,
     column: KeyColumn,
-    lookups: Sequence[Lookup],
+    wanted: Sequence[KeyRange],
     columns: Iterable[str] = (),
     *,
     lock: bool = False,
     latest: bool = False,
 ) -> list[list[Row]]:
-    """Return the runs of each lookup in ID order.
+    """Return the runs of each range in ID order.
 
     The rows have `id`, `tenant`, `job`, the key, and `columns`. With `latest`, the
     snapshot of a caller's transaction is ignored, which takes gap locks on MySQL.
     """
-    wanted = [KeyRange(scope.tenant or "", scope.job, low, high) for scope, low, high in lookups]
     ranges = set(wanted)
     ids = context.dialect.find_by_key(connection, context.namespace, column, ranges, latest=latest) if ranges else ()
     if not ids:
-        return [[] for _ in lookups]
+        return [[] for _ in wanted]
     query = select(*runs.c[*dict.fromkeys(("id", "tenant", "job", column, *columns))])
     fetched = context.fetch_by_id(connection, query, ids, lock=lock, latest=latest).values()
     # A key may have changed between the two queries, so only the fetched value counts.
@@ -70,8 +66,8 @@ def fetch_holders(
 ) -> dict[K, Row]:
     """Return the run that now holds the key of each new run, if any. See `fetch_in_ranges`."""
     keys = _compute_stored_keys(context, connection, column, new)
-    lookups = [(new[index][0], key, key) for index, key in keys.items()]
-    found = fetch_in_ranges(context, connection, column, lookups, columns, lock=lock, latest=latest)
+    ranges = [KeyRange(new[index][0].tenant or "", new[index][0].job, key, key) for index, key in keys.items()]
+    found = fetch_in_ranges(context, connection, column, ranges, columns, lock=lock, latest=latest)
     return {index: rows[-1] for index, rows in zip(keys, found, strict=True) if rows}
 
 

@@ -18,9 +18,10 @@ from actorjobs._model.journal import GENERATED_KEY, EffectKey, effect_digest
 from actorjobs._model.run import Envelope, Run
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.tables import runs
+from actorjobs._store.sql.dialect import KeyRange
 from actorjobs._store.sql.new_rows import NewRun
 from actorjobs._store.sql.rows import RUN_COLUMNS, Row, follow_links, row_to_run
-from actorjobs._store.versions.keys import Lookup, fetch_in_ranges, incomparable_error
+from actorjobs._store.versions.keys import fetch_in_ranges, incomparable_error
 from actorjobs.errors import PayloadInvalid, RunStateConflict
 
 MAX_CACHED_STEPS: Final = 32
@@ -110,7 +111,7 @@ class StepKeys:
         """Return the earlier dispatches of each envelope's step, unless its run is in its first attempt."""
         parents = self._fetch_parents(connection, {envelope.parent or "" for envelope in envelopes.values()})
         loaded: dict[object, _Children] = {}
-        missing: list[tuple[_Children, str, Lookup]] = []
+        missing: list[tuple[_Children, str, KeyRange]] = []
         found: dict[int, _Children] = {}
         for index, envelope in envelopes.items():
             parent = parents.get(envelope.parent or "")
@@ -123,7 +124,8 @@ class StepKeys:
                 children = loaded[cache_key] = _Children(self._context.jobs.definitions.get(envelope.job))
                 for owner in follow_links(parents, parent, "replay_of"):
                     prefix = EffectKey(owner, step).step_prefix
-                    missing.append((children, owner, (envelope, prefix, f"{prefix}~")))
+                    keys = KeyRange(envelope.tenant or "", envelope.job, prefix, f"{prefix}~")
+                    missing.append((children, owner, keys))
             found[index] = children
         fetched = fetch_in_ranges(
             self._context, connection, "idempotency_key", [item[2] for item in missing], RUN_COLUMNS

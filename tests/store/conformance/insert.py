@@ -175,7 +175,7 @@ class Accepting(StoreFixtures):
         failed = await brought_to(store, state, idempotency_key="k")
         again = envelope(idempotency_key="k", payload="better")
         assert await store.dispatches.insert([again]) == [Accepted(run_id=again.id, existing=False)]
-        with pytest.raises(DuplicateRun, match=rf"was replaced by run {again.id}\. Retry the newer run"):
+        with pytest.raises(DuplicateRun, match=rf"was replaced by run {again.id}\. Retry that run"):
             await store.runs.reopen(failed.id, None, None)
         old = await store.runs.get(failed.id)
         assert (old.state, old.replayed_as) == (state, again.id)

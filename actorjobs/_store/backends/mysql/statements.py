@@ -168,5 +168,5 @@ SET r.state = d.state, r.partition_key = '', r.failures = d.failures, r.lost_att
   r.reason = d.reason, r.error_group = d.error_group, r.expires_at = IF(d.ends_expiry, NULL, r.expires_at),
   r.attempted_at = d.attempted_at, r.available_at = d.available_at, r.finished_at = IF(d.is_finished, d.ended_at, NULL),
   r.seq = r.seq + 1 - d.is_finished,
-  r.unique_digest = {settled_digest_sql(ID_TEXT, state="d.state", is_finished="d.is_finished")}
+  r.unique_digest = {settled_digest_sql(state="d.state", is_finished="d.is_finished")}
 """

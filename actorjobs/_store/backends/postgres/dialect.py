@@ -411,7 +411,7 @@ settled AS (
     finished_at = CASE WHEN l.is_finished OR l.is_canceled THEN t.now END,
     expires_at = CASE WHEN l.ends_expiry THEN NULL ELSE u.expires_at END,
     partition_key = '', seq = u.seq + CASE WHEN l.is_finished OR l.is_canceled THEN 0 ELSE 1 END,
-    unique_digest = {settled_digest_sql(_ID_TEXT, state="l.state", is_finished="l.is_finished OR l.is_canceled")}
+    unique_digest = {settled_digest_sql(state="l.state", is_finished="l.is_finished OR l.is_canceled")}
   FROM locked l, t
   WHERE u.id = ANY (ARRAY(SELECT run_id FROM locked WHERE is_owned)) AND u.id = l.run_id AND l.is_owned
   RETURNING u.id, u.state, u.attempted_at, t.now, l.attempt, l.owner, l.outcome, l.actor, l.error, l.log,

@@ -123,7 +123,7 @@ UPDATE actorjobs_runs SET state = :state, failures = :failures, lost_attempts = 
   root_traceparent = :root_traceparent, max_attempts = :max_attempts, attempt_timeout = :attempt_timeout,
   available_at = CASE WHEN :is_finished THEN available_at ELSE :now + :delay END,
   finished_at = CASE WHEN :is_finished THEN :now END, expires_at = CASE WHEN :ends_expiry THEN NULL ELSE expires_at END,
-  unique_digest = {settled_digest_sql(_ID_TEXT, state=":state", is_finished=":is_finished")}
+  unique_digest = {settled_digest_sql(state=":state", is_finished=":is_finished")}
 WHERE {_FENCE}
 """
 

@@ -1,4 +1,6 @@
-"""Mark the links of a batch's chains whose results are not results of the batch."""
+"""Mark the earlier links of a batch's chains, and stop superseding started unique runs."""
+
+from typing import Any
 
 import sqlalchemy as sa
 from alembic.operations import Operations
@@ -9,7 +11,7 @@ branch_labels = None
 depends_on = None
 
 _TABLE = "actorjobs_runs"
-_COLUMN = "is_intermediate"
+_IDENTITY = sa.table("actorjobs_identity", sa.column("oldest_compatible", sa.String))
 
 # A dependency is deleted once its dependent is unblocked, so earlier links cannot be found.
 # MySQL lets an UPDATE read its own table only through a derived table, which DISTINCT materializes.
@@ -21,17 +23,29 @@ _MARK_LINKS = """UPDATE actorjobs_runs SET is_intermediate = true WHERE id IN (S
 
 
 def upgrade(op: Operations) -> None:
-    """Add the column, and mark the links whose result a blocked run of their batch takes as input."""
-    if op.get_context().as_sql or not _has_column(op):
-        op.add_column(_TABLE, sa.Column(_COLUMN, sa.Boolean))
+    """Change the columns, and mark the links whose result a blocked run of their batch takes as input."""
+    op.execute(sa.update(_IDENTITY).values(oldest_compatible=revision))
+    _add_column(op, sa.Column("is_intermediate", sa.Boolean))
     op.execute(_MARK_LINKS)
+    _drop_column(op, "superseded_attempt")
 
 
 def downgrade(op: Operations) -> None:
-    """Drop the column."""
-    if op.get_context().as_sql or _has_column(op):
-        op.drop_column(_TABLE, _COLUMN)
+    """Restore the columns, without their values."""
+    _add_column(op, sa.Column("superseded_attempt", sa.Integer))
+    _drop_column(op, "is_intermediate")
+    op.execute(sa.update(_IDENTITY).values(oldest_compatible=down_revision))
 
 
-def _has_column(op: Operations) -> bool:
-    return any(column["name"] == _COLUMN for column in sa.inspect(op.get_bind()).get_columns(_TABLE))
+def _add_column(op: Operations, column: sa.Column[Any]) -> None:
+    if op.get_context().as_sql or not _has_column(op, column.name):
+        op.add_column(_TABLE, column)
+
+
+def _drop_column(op: Operations, name: str) -> None:
+    if op.get_context().as_sql or _has_column(op, name):
+        op.drop_column(_TABLE, name)
+
+
+def _has_column(op: Operations, name: str) -> bool:
+    return any(column["name"] == name for column in sa.inspect(op.get_bind()).get_columns(_TABLE))

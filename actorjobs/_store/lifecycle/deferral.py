@@ -1,0 +1,103 @@
+"""Let a dispatch in a caller's transaction acquire its unique key after the commit.
+
+A caller can keep its transaction open for any length of time, so a dispatch with
+`Unique(while_="queued")` must lock neither the key nor the run that holds it. It inserts
+a *deferred* run instead, which is blocked by the dependency `COMMIT`. Other transactions
+can see that row only after the commit, so the dependency is always met. The dependency
+check then gives the run its key or merges it into the holder, as it does for a chain link.
+
+SQLite has one writer, so it defers nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime, timedelta
+from operator import itemgetter
+from typing import Any
+
+from sqlalchemy import Connection
+
+from actorjobs._codec import encode
+from actorjobs._jobs.options.unique import Unique
+from actorjobs._model.run import BLOCKED_UNTIL, Envelope
+from actorjobs._model.unique_digest import DigestKind, UniqueDigest
+from actorjobs._store.context import StoreContext
+from actorjobs._store.sql.dialect import KeyRange
+from actorjobs._store.sql.new_rows import NewRun
+from actorjobs._store.sql.rows import Row
+from actorjobs._store.versions.keys import fetch_in_ranges
+
+DISPATCH_ORDER = ("inserted_at", "insert_seq")
+"""The columns that sort runs in the order of their dispatches."""
+
+
+def find_deferrable(
+    context: StoreContext, connection: Connection, new: Mapping[int, NewRun], *, in_user_tx: bool
+) -> list[int]:
+    """Return the positions of the dispatches to defer.
+
+    Outside a caller's transaction, those are the replacements that would otherwise
+    overtake a deferred run.
+    """
+    if not context.dialect.syntax.locks:
+        return []
+    modes = ("return", "replace") if in_user_tx else ("replace",)
+    candidates: list[int] = []
+    for index, (envelope, row) in new.items():
+        if row["unique_digest"] is not None:
+            rule = Unique.from_json(envelope.unique)
+            if rule.while_ == "queued" and rule.on_conflict in modes:
+                candidates.append(index)
+    if in_user_tx:
+        return candidates
+    duplicates = fetch_in_ranges(context, connection, "unique_digest", [_to_range(new[i][1]) for i in candidates])
+    return [index for index, rows in zip(candidates, duplicates, strict=True) if rows]
+
+
+def defer(new: NewRun) -> NewRun:
+    """Return a blocked run that holds no key. Its rule records the timing of the dispatch."""
+    envelope, row = new
+    timing = envelope.model_dump(mode="json", include={"delay", "run_at", "expires_in"})
+    digest = UniqueDigest.parse(row["unique_digest"])._replace(holder=DigestKind.DEFERRED + row["id"])
+    blocked = envelope.model_copy(update={"run_at": BLOCKED_UNTIL, "delay": None, "expires_in": None, "unique": None})
+    return blocked, row | {
+        "uniqueness_config": encode({**(envelope.unique or {}), "timing": timing}),
+        "unique_digest": str(digest),
+        "expires_in": None,
+        "partition_key": "",
+        "order_key": None,
+        "order_rank": None,
+    }
+
+
+def restore_timing(envelope: Envelope, timing: Mapping[str, Any], inserted_at: datetime) -> Envelope:
+    """Give the envelope of a deferred run the due time and the expiry of its dispatch."""
+    run_at = inserted_at if timing["run_at"] is None else datetime.fromisoformat(timing["run_at"])
+    if timing["delay"]:
+        run_at = max(run_at, inserted_at + timedelta(seconds=timing["delay"]))
+    return envelope.model_copy(update={"run_at": run_at, "expires_in": timing["expires_in"]})
+
+
+def find_overtaking(context: StoreContext, connection: Connection, locked: Sequence[Row]) -> set[str]:
+    """Return the IDs of the runs that must wait, because an earlier deferred duplicate is not among them.
+
+    Another process may be merging that duplicate, which would then replace their newer payload.
+    """
+    locked_ids = {row["id"] for row in locked}
+    ranges = {_to_range(row) for row in locked if row["unique_digest"] is not None}
+    overtaking: set[str] = set()
+    for duplicates in fetch_in_ranges(context, connection, "unique_digest", list(ranges), DISPATCH_ORDER):
+        has_skipped = False
+        for row in sorted(duplicates, key=itemgetter(*DISPATCH_ORDER)):
+            if row["id"] not in locked_ids:
+                has_skipped = True
+            elif has_skipped:
+                overtaking.add(row["id"])
+    return overtaking
+
+
+def _to_range(row: Row) -> KeyRange:
+    """Return the range of the digests of the deferred runs that have this run's unique key."""
+    prefix = UniqueDigest.parse(row["unique_digest"]).hash + DigestKind.DEFERRED
+    return KeyRange(row["tenant"], row["job"], prefix, prefix + "g")  # A run ID starts with a hexadecimal digit.
