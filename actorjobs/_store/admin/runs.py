@@ -42,6 +42,7 @@ from actorjobs._store.durable.rewind import (
 )
 from actorjobs._store.durable.waits import find_deadlocks
 from actorjobs._store.lifecycle import transitions as changes
+from actorjobs._store.lifecycle.deferral import find_deferred_due_time
 from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.limits.positions import POSITION
 from actorjobs._store.records import RunSummary
@@ -150,7 +151,7 @@ class RunStore(Repository):
         envelope = row_to_envelope(run)
         if run["state"] == RunState.CANCELED:
             due_times = changes.find_future_due_times(connection, [run], self._context.now(connection))
-            envelope = envelope.model_copy(update={"run_at": due_times.get(run["id"])})
+            envelope = envelope.model_copy(update={"run_at": due_times.get(run["id"]) or find_deferred_due_time(run)})
         # If the run has dependencies and has not started, the replay inherits them.
         rows = connection.execute(
             select(dependencies).where(dependencies.c.dependent_id == run_id, dependencies.c.depends_on_id != COMMIT)

@@ -25,7 +25,7 @@ from actorjobs._model.unique_digest import DigestKind, UniqueDigest
 from actorjobs._store.context import StoreContext
 from actorjobs._store.sql.dialect import KeyRange
 from actorjobs._store.sql.new_rows import NewRun
-from actorjobs._store.sql.rows import Row
+from actorjobs._store.sql.rows import Row, read_json_column
 from actorjobs._store.versions.keys import fetch_in_ranges
 
 DISPATCH_ORDER = ("inserted_at", "insert_seq")
@@ -73,10 +73,23 @@ def defer(new: NewRun) -> NewRun:
 
 def restore_timing(envelope: Envelope, timing: Mapping[str, Any], inserted_at: datetime) -> Envelope:
     """Give the envelope of a deferred run the due time and the expiry of its dispatch."""
+    run_at = _compute_due_time(timing, inserted_at)
+    return envelope.model_copy(update={"run_at": run_at, "expires_in": timing["expires_in"]})
+
+
+def find_deferred_due_time(row: Row) -> datetime | None:
+    """Return the due time of a run's dispatch, if the run was deferred and never unblocked."""
+    timing = (read_json_column(row, "uniqueness_config", dict, []) or {}).get("timing")
+    if timing is None or row["available_at"] < BLOCKED_UNTIL:
+        return None
+    return _compute_due_time(timing, row["inserted_at"])
+
+
+def _compute_due_time(timing: Mapping[str, Any], inserted_at: datetime) -> datetime:
     run_at = inserted_at if timing["run_at"] is None else datetime.fromisoformat(timing["run_at"])
     if timing["delay"]:
-        run_at = max(run_at, inserted_at + timedelta(seconds=timing["delay"]))
-    return envelope.model_copy(update={"run_at": run_at, "expires_in": timing["expires_in"]})
+        return max(run_at, inserted_at + timedelta(seconds=timing["delay"]))
+    return run_at
 
 
 def find_overtaking(context: StoreContext, connection: Connection, locked: Sequence[Row]) -> set[str]:

@@ -164,7 +164,11 @@ def reschedule(
     pin(connection, rows, now)
     unique = [row for row in rows if row["uniqueness_config"] is not None and not row["cancel_requested_at"]]
     unique = [row for row in unique if not has_released_key(row)]
-    displaced = [row for row in unique if row["unique_digest"] is None or is_past_expiry(row, now)]
+    displaced = [
+        row
+        for row in unique
+        if row["unique_digest"] is None or row["available_at"] >= BLOCKED_UNTIL or is_past_expiry(row, now)
+    ]
     journaled = find_journaled(connection, [row["id"] for row in displaced])
     rejected = _reacquire_unique_keys(context, connection, [row for row in displaced if row["id"] not in journaled])
     by_state: dict[RunState, list[Row]] = {}
