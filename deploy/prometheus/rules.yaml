@@ -226,11 +226,12 @@ groups:
         annotations:
           summary: Runs of {{ $labels.actorjobs_job_name }} were dead-lettered
           action: List them with `actorjobs runs list --state dead_lettered`. Fix the cause, then run `actorjobs runs retry`.
+      # Canceled runs include merged duplicates, which can outnumber the runs that start.
       - alert: ActorjobsHighDeadLetterRate
         expr: >-
           sum by (job, actorjobs_job_name) (actorjobs:runs:rate5m{actorjobs_run_state="dead_lettered"})
-            / sum by (job, actorjobs_job_name) (actorjobs:runs:rate5m) > 0.1
-          and sum by (job, actorjobs_job_name) (actorjobs:runs:rate5m) * 300 >= 20
+            / sum by (job, actorjobs_job_name) (actorjobs:runs:rate5m{actorjobs_run_state!="canceled"}) > 0.1
+          and sum by (job, actorjobs_job_name) (actorjobs:runs:rate5m{actorjobs_run_state!="canceled"}) * 300 >= 20
         for: 10m
         labels: { severity: ticket }
         annotations:

@@ -63,7 +63,7 @@ tests:
               action: List them with `actorjobs runs list --state dead_lettered`. Fix the cause, then run `actorjobs runs retry`.
       - { eval_time: 40m, alertname: ActorjobsDeadLetters, exp_alerts: [] }
 
-  - name: a job that dead-letters 20% of its runs raises an alert
+  - name: a job that dead-letters 20% of its runs raises an alert, however many duplicates are merged
     interval: 1m
     input_series:
       - series: actorjobs_runs_total{actorjobs_queue_name="emails", actorjobs_job_name="mail:welcome", actorjobs_run_state="succeeded"}
@@ -74,6 +74,10 @@ tests:
         values: 0x30
       - series: actorjobs_runs_total{actorjobs_queue_name="emails", actorjobs_job_name="mail:seldom", actorjobs_run_state="dead_lettered"}
         values: 0+3x30
+      - series: actorjobs_runs_total{actorjobs_queue_name="emails", actorjobs_job_name="mail:welcome", actorjobs_run_state="canceled"}
+        values: 0+900x30
+      - series: actorjobs_runs_total{actorjobs_queue_name="emails", actorjobs_job_name="mail:seldom", actorjobs_run_state="canceled"}
+        values: 0+9x30
     promql_expr_test:
       - expr: round(actorjobs:runs:rate5m{actorjobs_run_state="succeeded"} * 60)
         eval_time: 10m
