@@ -12,6 +12,8 @@ import pytest
 import sqlalchemy as sa
 
 import actorjobs as aj
+from actorjobs._runtime.internals import get_store
+from actorjobs._store.schema.tables import runs as runs_table
 from actorjobs._store.sql.migrate import upgrade
 from tests.compatibility.releases import jobs
 from tests.compatibility.schemas import build_schema, describe_schema
@@ -161,3 +163,35 @@ async def test_running_run_resumes_from_its_checkpoint(store_url: str, client: a
     async with jobs.make_runtime(store_url, aj.SystemClock()) as runtime:
         assert (await runtime.runs.wait(running.id, TIMEOUT_SECONDS)).result == "resumed at page 7"
         assert [entry.value async for entry in runtime.runs.read_stream(running.id)] == ["first", "second"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_duplicate", [False, True])
+async def test_retrying_run_that_took_its_key_back_is_finished(
+    every_url: str, clock: aj.VirtualClock, has_duplicate: bool
+) -> None:
+    """Before schema 0011, a run that kept the latest payload held its key again during a backoff."""
+    written: list[str] = []
+    rule = aj.Unique(["page"], while_="queued", on_conflict="replace")
+
+    @aj.job("save", unique=rule, retries=1, retry_delay=60)
+    async def save(ctx: aj.JobContext, page: int, text: str) -> None:
+        if ctx.attempt == 1 and text == "old":
+            raise ConnectionError
+        written.append(text)
+
+    async with aj.Runtime(store=every_url, jobs=[save], clock=clock) as runtime:
+        handle = await save.options(delay=1).dispatch(1, "old")
+        digest = (await handle.run()).unique_digest
+        await clock.advance(2)
+        store = get_store(runtime)
+        retake_key = sa.update(runs_table).values(unique_digest=digest, order_key=None, order_rank=None, order_at=None)
+        await store._context.database.write(lambda connection: connection.execute(retake_key))
+        while await store.schema_version() != "0010":
+            await store.downgrade()
+        await store.migrate()
+    async with aj.Runtime(store=every_url, jobs=[save], clock=clock):
+        if has_duplicate:
+            await save.dispatch(1, "new")
+        await clock.advance(61)
+    assert written == ["new" if has_duplicate else "old"]
