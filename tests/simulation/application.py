@@ -167,10 +167,7 @@ class Release:
             "distinct": {"unique": aj.Unique()},
             "unique": {"unique": aj.Unique(by=["account"])},
             "throttled": {"unique": aj.Unique(by=["account"], period=3600)},
-            "latest": {
-                "unique": aj.Unique(by=["account"], while_="queued", on_conflict="replace"),
-                "limits": aj.Concurrency(1, by="account", key="latest"),
-            },
+            "latest": {"unique": aj.Unique(by=["account"], while_="queued", on_conflict="replace")},
             "limited": {"limits": aj.Concurrency(1, by="account", key="limited")},
             "rated": {"limits": aj.Rate(1, per=RATE_PERIOD)},
             "paced": {"limits": aj.Rate(1, per=RATE_PERIOD)},

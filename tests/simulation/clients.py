@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -108,6 +109,8 @@ class Clients:
                 async with cluster.database.session() as session:
                     await job(kind).options(tx=session, **options).dispatch(item)
                     await commit(session)
+            elif kind == "latest" and request.number % 2:
+                await self._join_after_commit(request, job(kind).options(**options).envelope(item))
             else:
                 handle = await job(kind).options(**options).dispatch(item)
                 check_dispatch(self._ledger, request, handle.id)
@@ -115,6 +118,18 @@ class Clients:
                     request.resent_in.append(self._ledger.turn)
                     request.restored_in.append(self._ledger.turn)
                 request.run_id = handle.id
+
+    async def _join_after_commit(self, request: Request, envelope: aj.Envelope) -> None:
+        """Dispatch a unique run in a transaction, and record the run that it is merged into on a server."""
+        cluster = self._cluster
+        async with cluster.database.session() as session:
+            handle = await cluster.client.dispatch(envelope, tx=session)
+            await commit(session)
+        # The commit triggers a check in the web process, for which the virtual clock does not wait.
+        while (run := await handle.run()).is_blocked:
+            await asyncio.sleep(0.01)
+        request.run_id = run.replayed_as or run.id
+        check_dispatch(self._ledger, request, request.run_id)
 
     async def _fill_batch(self, request: Request, item: Any, options: dict[str, Any]) -> None:
         job = self._cluster.releases[0].job

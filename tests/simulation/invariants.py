@@ -127,6 +127,9 @@ def check_dispatch(ledger: Ledger, request: Request, run_id: str) -> None:
     """Check that a dispatch has returned the run of any duplicate that is still waiting, and no canceled run."""
     if request.kind in UNIQUE:
         expect(ledger, run_id not in ledger.canceled, "delivery", request, "joined a canceled run")
+    if request.kind == "latest":
+        has_started = any(call.run_id == run_id and call.turn < request.turn for call in ledger.calls)
+        expect(ledger, not has_started, "retries", request, "joined a run that had started")
     duplicates = {"unique": ledger.peers(request), "latest": ledger.peers(request), "distinct": [request]}
     for other in duplicates.get(request.kind, ()):
         is_waiting = not other.asked and all(call.run_id != other.run_id for call in ledger.calls)
@@ -154,6 +157,12 @@ def check_dead_letter(ledger: Ledger, request: Request, run: aj.types.Run) -> No
         expect(ledger, len(own) >= ATTEMPTS, "retries", request, f"{run.job} had {len(own)} tries ({run.reason})")
 
 
+def check_canceled(ledger: Ledger, request: Request, run: aj.types.Run) -> None:
+    """Check that no duplicate has kept a started run from being retried and dead-lettered."""
+    if request.kind == "latest" and run.attempt:
+        expect(ledger, "cancel" in request.asked, "retries", request, f"was canceled ({run.reason})")
+
+
 def check_report(ledger: Ledger, failed: aj.types.Run, ctx: aj.JobContext) -> None:
     """Check that a failure callback runs as the tenant of the failed run."""
     request = ledger.requests[failed.payload["number"]]
@@ -174,7 +183,7 @@ def check_outcome(ledger: Ledger, request: Request) -> None:
     missing = [effect for effect in KINDS[request.kind].effects if not done[effect]]
     if request.kind in UNIQUE:
         later = [peer for peer in peers if peer.number >= request.number or peer.run_id == request.run_id]
-        substitutes = peers if request.kind == "throttled" else later
+        substitutes = {"throttled": peers, "latest": ledger.served_with(request)}.get(request.kind, later)
         missing = [] if any(peer.effects for peer in substitutes) else missing
     expect(ledger, not missing or not is_wanted(request), "delivery", request, f"missing {missing}")
     if request.kind in SAGAS and not done["ship"] and not request.asked & {"force", f"delete {request.kind}", "erase"}:
@@ -183,7 +192,9 @@ def check_outcome(ledger: Ledger, request: Request) -> None:
         if second.request is not request or first.request.number <= request.number:
             continue
         if request.kind == "latest" and first.outcome == second.outcome == "applied":
-            expect(ledger, "replay" in request.asked, "freshness", request, f"overwrote {first.request.number}")
+            was_retried = any(first.request.turn < turn <= second.turn for turn in request.restored_in)
+            is_excused = was_retried or "replay" in request.asked
+            expect(ledger, is_excused, "freshness", request, f"overwrote {first.request.number}")
         if request.kind in ORDERED:
             expect(ledger, _may_overtake(first, second), "order", request, f"overtaken by {first.request.number}")
 

@@ -140,13 +140,9 @@ class Ledger:
 
     def served_with(self, request: Request) -> list[Request]:
         """Return the requests that rely on this one's run, including itself."""
-
-        def is_served(peer: Request) -> bool:
-            is_running = any(call.ended_at is None and not call.is_in_doubt for call in peer.calls)
-            is_superseded = request.kind == "latest" and peer.number < request.number and not is_running
-            return is_superseded or peer.run_id == request.run_id
-
-        return list(filter(is_served, self.peers(request))) if request.kind in UNIQUE else [request]
+        if request.kind not in UNIQUE:
+            return [request]
+        return [peer for peer in self.peers(request) if peer.run_id == request.run_id]
 
     def doubt(self, host: Host) -> None:
         """Mark the calls whose answers a failing worker may not have recorded."""

@@ -18,7 +18,7 @@ import actorjobs as aj
 from actorjobs.admin import BulkResult
 from tests.simulation.cluster import Cluster
 from tests.simulation.features import CALLBACK, FAILED, LATENCY, RETENTION, SLEEP
-from tests.simulation.invariants import check_dead_letter, expect, needs_payload
+from tests.simulation.invariants import check_canceled, check_dead_letter, expect, needs_payload
 from tests.simulation.ledger import Request, Scope
 
 WAITING = ("scheduled", "queued", "retrying")
@@ -51,6 +51,8 @@ class Operator:
         for run in runs:
             if run.state == "dead_lettered":
                 check_dead_letter(self._ledger, self.request_of(run), run)
+            elif run.state == "canceled":
+                check_canceled(self._ledger, self.request_of(run), run)
         return runs
 
     def request_of(self, run: aj.types.Run) -> Request:

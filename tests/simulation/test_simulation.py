@@ -26,6 +26,7 @@ SCENARIOS = {
     "delayed retry": "outage 1; dispatch plain 1 0 80; advance 120; explain 1",
     "crashed refund": "dispatch saga 1; release add_step; restart 1; crash refund; cancel 1",
     "failure callback": "enable all_callbacks; outage 1; dispatch plain 1; advance 40; retry 1; kill 1; advance 40",
+    "latest payload": "outage 1; dispatch latest 1; dispatch latest 2; dispatch latest 3; recover; advance 40",
     "key of two tenants": "dispatch plain 1 0; dispatch plain 2 1",
     "key of two jobs": "dispatch plain 1; dispatch parameters 2",
     "step of two jobs": "dispatch saga 1; dispatch order 2",
@@ -92,6 +93,15 @@ def test_scenarios_on_a_server(any_server: str) -> None:
     with open_database(any_server) as database:
         for text in (SCENARIOS | REGRESSIONS).values():
             check(database, parse_scenario(text))
+
+
+@pytest.mark.slow
+def test_unique_job_that_always_fails_is_dead_lettered(database: Sqlite) -> None:
+    """A duplicate arrives during every attempt and every backoff."""
+    dispatches = "; ".join(f"dispatch latest {number}; advance 2" for number in range(1, 12))
+    ledger = simulate(database, parse_scenario(f"slow; outage latest; {dispatches}; bulk retry latest dead_lettered"))
+    assert ledger.violations == []
+    assert ledger.requests[1].restored_in[0] == 25  # The turn of the bulk retry.
 
 
 @pytest.mark.slow
