@@ -18,6 +18,7 @@ from actorjobs._store.sql.migrate import upgrade
 from actorjobs.testing.harness import JobHarness
 from tests.brokers.topologies import forget
 from tests.features.test_batches import ended
+from tests.features.test_deferred_runs import dispatch_in_transaction, list_waiting, save
 from tests.store.databases import admin_engine, create_database, drop_database
 
 SQL = (Path(__file__).parents[2] / "deploy" / "postgres-roles.sql").read_text(encoding="utf-8")
@@ -135,6 +136,13 @@ async def test_each_role_has_the_privileges_it_needs(database: Database, broker:
     finally:
         if broker == "rabbitmq":
             await asyncio.shield(forget(rabbitmq_server, namespace, ("default",)))
+
+
+async def test_client_role_can_merge_deferred_runs(database: Database) -> None:
+    async with aj.Runtime(store=database.url_for("client"), jobs=[save]).client() as client:
+        for text in ("old", "new"):
+            await dispatch_in_transaction(client, save.envelope(text))
+        assert await list_waiting(client) == ["new"]
 
 
 async def test_client_role_can_operate_durable_runs(database: Database) -> None:

@@ -91,14 +91,9 @@ async def load_rest(ctx: aj.JobContext) -> list[str]:
     return list(done.values())
 
 
-latest_may_finish = asyncio.Event()
-
-
-@aj.job("successors:latest", unique=aj.Unique(("name",), while_="queued", on_conflict="replace"))
-async def latest(name: str, text: str) -> str:
-    if text != "newest":
-        await latest_may_finish.wait()
-    return text
+@aj.job("successors:linger")
+async def linger() -> None:
+    await asyncio.Event().wait()
 
 
 @pytest.fixture(params=["sqlite_url", pytest.param("postgres_url", marks=pytest.mark.long)])
@@ -109,13 +104,12 @@ def url(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 async def runtime(url: str) -> AsyncGenerator[aj.Runtime]:
-    global is_fixed, latest_may_finish
+    global is_fixed
     is_fixed = False
-    latest_may_finish = asyncio.Event()
     seen.clear()
     done.clear()
     async with aj.Runtime(
-        store=url, jobs=[work, follow, then, latest, resize, call, once, load, load_rest, load_plain], grace=1
+        store=url, jobs=[work, follow, then, linger, resize, call, once, load, load_rest, load_plain], grace=1
     ) as runtime:
         runtimes[:] = [runtime]
         yield runtime
@@ -179,19 +173,6 @@ async def test_the_work_is_not_done_twice(runtime: aj.Runtime) -> None:
 
 
 @pytest.mark.slow
-async def test_newest_unique_run_supersedes_older_runs(runtime: aj.Runtime) -> None:
-    async with runtime.batch("b", then=then) as batch:
-        old = await batch.dispatch(latest, "a", "old")
-        await becomes(lambda: _has_runs(runtime, "running"))
-        await batch.dispatch(latest.options(delay=3600), "a", "new")
-        await latest.dispatch("a", "newest")
-    await old.cancel()
-    info = await ended(runtime, batch)
-    assert (info.state, info.total) == ("succeeded", 1)
-    assert seen == ["newest"]
-
-
-@pytest.mark.slow
 async def test_rejects_dependency_cycles(runtime: aj.Runtime) -> None:
     first = work.envelope("one")
     second = work.envelope("two")
@@ -215,7 +196,7 @@ async def test_rejects_dependency_cycles(runtime: aj.Runtime) -> None:
 async def test_canceled_batch_rejects_new_runs(runtime: aj.Runtime) -> None:
     async with runtime.batch("b") as batch:
         waiting = await batch.dispatch(work.options(delay=3600), "good")
-        await batch.dispatch(latest, "a", "old")
+        await batch.dispatch(linger)
         await becomes(lambda: _has_runs(runtime, "running"))
         await runtime.batches.cancel(batch.id)
         with pytest.raises(aj.RunStateConflict, match="was canceled and cannot accept more runs"):
@@ -593,42 +574,8 @@ async def test_running_run_is_retried_if_its_duplicate_is_withdrawn(
         assert [outcome.state.value for outcome in outcomes] == ["succeeded"] * 3
 
 
-@pytest.mark.slow_variants
-@pytest.mark.parametrize("action", ["cancel", "expire", "bulk"])
-async def test_retry_of_a_withdrawn_duplicate_restores_the_work_that_it_took_over(
-    every_url: str, clock: aj.VirtualClock, action: str
-) -> None:
-    @aj.job("reopened:index", retry=aj.Retry(3, aj.Fixed(1)), unique=aj.Unique(while_="queued"))
-    async def index(ctx: aj.JobContext) -> None:
-        if ctx.attempt < 3:
-            await clock.sleep(5)
-            raise ConnectionError
-
-    async with aj.Runtime(store=every_url, jobs=[index, follow], clock=clock) as runtime:
-        async with runtime.batch("index") as batch:
-            original = await batch.dispatch(index)
-        dependent = await follow.options(after=[original]).dispatch("index")
-        await clock.settle()
-        await runtime.queues.pause("default")
-        duplicate = await index.options(expires_in=10).dispatch()
-        await clock.advance(6)
-        assert (await runtime.runs.get(original.id)).state == "canceled"
-        await {
-            "cancel": duplicate.cancel,
-            "expire": lambda: clock.advance(100),
-            "bulk": lambda: runtime.runs.cancel_many(job=index.name),
-        }[action]()
-        await runtime.queues.resume("default")
-        await clock.advance(20)
-        assert (await runtime.batches.get(batch.id)).state == "failed"
-        await runtime.runs.retry(duplicate.id)
-        await clock.advance(20)
-        outcomes = await duplicate.run(), await dependent.run(), await runtime.batches.get(batch.id)
-        assert [outcome.state.value for outcome in outcomes] == ["succeeded"] * 3
-
-
 @pytest.mark.parametrize("ending", ["succeeds", "fails late", "fails early"])
-async def test_dependents_follow_a_duplicate_only_after_a_failure(
+async def test_dependents_of_a_started_run_ignore_its_duplicate(
     every_url: str, clock: aj.VirtualClock, ending: str
 ) -> None:
     @aj.job("site:build", retry=aj.Retry(1), unique=aj.Unique(["site"], while_="queued"))
@@ -644,8 +591,9 @@ async def test_dependents_follow_a_duplicate_only_after_a_failure(
         await clock.advance(1)
         await build.options(delay=3600 if ending == "succeeds" else 1).dispatch(0, False)
         await clock.advance(20)
-        outcomes = await dependent.run(), await runtime.batches.get(batch.id)
-        assert [outcome.state.value for outcome in outcomes] == ["succeeded"] * 2
+        outcomes = await original.run(), await dependent.run(), await runtime.batches.get(batch.id)
+        expected = ["succeeded"] * 3 if ending == "succeeds" else ["dead_lettered", "scheduled", "failed"]
+        assert [outcome.state.value for outcome in outcomes] == expected
 
 
 @aj.job("successors:remind", unique=aj.Unique())

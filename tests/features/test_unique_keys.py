@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
+from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs.errors import DuplicateRun, InvalidOption
+from actorjobs.errors import DuplicateRun
 
 ACTIVE = aj.Unique(["key"])
 QUEUED = aj.Unique(["key"], while_="queued")
@@ -44,7 +47,7 @@ async def test_duplicates_do_not_prevent_a_refund(sqlite_url: str, clock: aj.Vir
 
 @pytest.mark.parametrize("is_manual", [False, True])
 async def test_dispatch_does_not_join_a_retry(sqlite_url: str, clock: aj.VirtualClock, is_manual: bool) -> None:
-    """The old run resumes during the new run's first attempt, and must not supersede it."""
+    """The old run resumes during the new run's first attempt."""
 
     @aj.job("keys:index", unique=QUEUED, retry=aj.Retry(2, aj.Fixed(5)))
     async def index(ctx: aj.JobContext, key: int, seconds: int) -> None:
@@ -115,26 +118,140 @@ async def test_deadline_frees_the_key(sqlite_url: str, clock: aj.VirtualClock) -
         assert not (await reserve.dispatch(1)).existing
 
 
-async def test_durable_job_keeps_the_latest_only_if_ordered(sqlite_url: str, clock: aj.VirtualClock) -> None:
-    calls: list[int] = []
+@pytest.mark.parametrize("rule", [QUEUED, LATEST], ids=["queued", "latest"])
+async def test_failing_run_is_dead_lettered_despite_duplicates(
+    sqlite_url: str, clock: aj.VirtualClock, rule: aj.Unique
+) -> None:
+    @aj.job("keys:sync", unique=rule, retry=aj.Retry(3, aj.Fixed(5)))
+    async def sync(key: int) -> None:
+        raise ConnectionError
 
-    async def write(value: int) -> None:
-        calls.append(value)
-        if len(calls) == 1:
+    async with aj.Runtime(store=sqlite_url, jobs=[sync], clock=clock) as runtime:
+        first = await sync.dispatch(1)
+        for _ in range(4):
+            await clock.advance(3)
+            assert (await sync.dispatch(1)).id != first.id
+        run = await first.run()
+        assert (run.state, run.failures) == ("dead_lettered", 3)
+        assert not await runtime.runs.list(state="canceled")
+
+
+class Edit(BaseModel):
+    key: int | None = 1
+    value: int
+
+
+class Writes:
+    """A record of successful writes. The first write of the value 1 fails, and is retried after 5 seconds."""
+
+    def __init__(self) -> None:
+        self.values: list[int] = []
+        self._has_failed = False
+
+    async def write(self, value: int) -> None:
+        if value == 1 and not self._has_failed:
+            self._has_failed = True
             raise ConnectionError
+        self.values.append(value)
 
-    async def handler(ctx: aj.DurableContext, key: int, value: int) -> None:
-        await ctx.step("write", write, value)
+    def define(self, kind: str = "async", **options: Any) -> Any:
+        async def plain(edit: Edit) -> None:
+            await self.write(edit.value)
 
-    with pytest.raises(InvalidOption, match="Ordered"):
-        aj.job("keys:save", unique=LATEST, limits=aj.Concurrency(1, by="key"))(handler)
-    with pytest.raises(InvalidOption, match="Ordered"):
-        aj.job("keys:save")(handler).options(unique=LATEST).envelope(1, 1)
+        async def durable(edit: Edit, ctx: aj.DurableContext) -> None:
+            await ctx.step("write", self.write, edit.value)
 
-    save = aj.job("keys:save", unique=LATEST, limits=aj.Ordered(by="key"), retry=aj.Retry(2, aj.Fixed(5)))(handler)
-    async with aj.Runtime(store=sqlite_url, jobs=[save], clock=clock):
-        for value in (1, 2, 3):
-            await save.dispatch(1, value)
-            await clock.advance(1)
-        await clock.advance(6)
-    assert calls == [1, 1, 3]
+        async def chunked(edits: list[Edit]) -> None:
+            for edit in edits:
+                await self.write(edit.value)
+
+        handler = {"async": plain, "durable": durable, "chunked": chunked}[kind]
+        return aj.job("keys:save", **{"unique": LATEST, "retry": aj.Retry(2, aj.Fixed(5))} | options)(handler)
+
+    async def perform(self, runtime: aj.Runtime, clock: aj.VirtualClock, *envelopes: aj.Envelope) -> list[int]:
+        async with runtime:
+            for envelope in envelopes:
+                await runtime.dispatch(envelope)
+                await clock.advance(1)
+            await clock.advance(10)
+        return self.values
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize(("kind", "key"), [("async", 1), ("async", None), ("durable", 1)])
+async def test_latest_payload_waits_for_the_retries_of_its_own_key(
+    every_url: str, clock: aj.VirtualClock, kind: str, key: int | None
+) -> None:
+    writes = Writes()
+    save = writes.define(kind)
+    envelopes = [save.envelope(Edit(key=key, value=value), tenant="acme") for value in (1, 2, 3)]
+    envelopes.append(save.envelope(Edit(key=key, value=4), tenant="globex"))
+    envelopes.append(save.envelope(Edit(key=2, value=5), tenant="acme"))
+    runtime = aj.Runtime(store=every_url, jobs=[save], clock=clock)
+    assert await writes.perform(runtime, clock, *envelopes) == [4, 5, 1, 3]
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("is_encrypted", [False, True])
+async def test_implied_order_reads_constructor_arguments(
+    every_url: str, clock: aj.VirtualClock, is_encrypted: bool
+) -> None:
+    writes = Writes()
+
+    class Save(aj.Job[Edit, None]):
+        name = "keys:save"
+        unique = aj.Unique(["site"], while_="queued", on_conflict="replace")
+        retry = aj.Retry(2, aj.Fixed(5))
+        site: str = "shop"
+
+        async def perform(self, payload: Edit, ctx: aj.JobContext) -> None:
+            await writes.write(payload.value)
+
+    jobs = [Save, Save.build(site="shop"), Save.build(site="blog")]
+    envelopes = [job.envelope(Edit(value=value)) for value, job in enumerate(jobs, 1)]
+    keys = aj.Keys(aj.Keys.generate()) if is_encrypted else None
+    runtime = aj.Runtime(store=every_url, jobs=[Save], clock=clock, encryption=keys)
+    assert await writes.perform(runtime, clock, *envelopes) == [3, 1, 2]
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("place", ["job", "queue", "queue in options"])
+async def test_explicit_order_replaces_the_implied_order(sqlite_url: str, clock: aj.VirtualClock, place: str) -> None:
+    """The explicit order is coarser, so it also delays another unique key."""
+    writes = Writes()
+    order = aj.Ordered(by="tenant")
+    save = writes.define(**{"job": {"limits": order}, "queue": {"queue": "serial"}}.get(place, {}))
+    target = save.options(queue="serial") if place == "queue in options" else save
+    envelopes = [target.envelope(Edit(key=value, value=value), tenant="acme") for value in (1, 2)]
+    queues = {"default": aj.Queue(5), "serial": aj.Queue(5, limit=order)}
+    runtime = aj.Runtime(store=sqlite_url, jobs=[save], clock=clock, queues=queues)
+    assert await writes.perform(runtime, clock, *envelopes) == [1, 2]
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("source", ["chunk", "options", "durable options", "reference"])
+async def test_latest_payload_is_accepted_without_an_order(
+    sqlite_url: str, clock: aj.VirtualClock, source: str
+) -> None:
+    writes = Writes()
+    if source == "chunk":
+        save = target = writes.define("chunked", chunk=aj.Chunk(2, wait=0))
+    else:
+        save = writes.define("durable" if source == "durable options" else "async", unique=None)
+        target = (aj.JobRef("keys:save", Edit, None) if source == "reference" else save).options(unique=LATEST)
+    envelopes = [target.envelope(Edit(value=value)) for value in (1, 2)]
+    runtime = aj.Runtime(store=sqlite_url, jobs=[save], clock=clock)
+    assert await writes.perform(runtime, clock, *envelopes) == [2, 1]
+
+
+async def test_manual_retry_of_an_older_run_writes_last(sqlite_url: str, clock: aj.VirtualClock) -> None:
+    writes = Writes()
+    save = writes.define(retry=aj.Retry(1))
+    async with aj.Runtime(store=sqlite_url, jobs=[save], clock=clock) as runtime:
+        old = await save.dispatch(Edit(value=1))
+        await clock.settle()
+        await save.dispatch(Edit(value=2))
+        await clock.settle()
+        await runtime.runs.retry(old.id)
+        await clock.settle()
+    assert writes.values == [2, 1]

@@ -25,7 +25,6 @@ class Entry:
     available_at: datetime
     expires_at: datetime | None
     max_attempts: int
-    dispatched_at: datetime
     seq: int = 1
     attempt: int = 0
     failures: int = 0
@@ -33,9 +32,7 @@ class Entry:
     owner: str | None = None
     is_cancel_requested: bool = False
     unique_key: UniqueKey | None = None
-    """The key that the run holds. A "queued" key becomes a "started" key when the run starts."""
-    is_superseded: bool = False
-    """A newer duplicate has started, or was waiting when this run's attempt ended."""
+    """The key that the run holds. A "queued" key is released when the run first starts."""
     has_lost_key: bool = False
     """The run failed, and a newer run took its idempotency key."""
     successes: int = 0
@@ -51,6 +48,14 @@ class Entry:
     @property
     def is_poison_candidate(self) -> bool:
         return self.lost_attempts >= POISON_CANDIDATE_THRESHOLD
+
+    @property
+    def wanted_key(self) -> UniqueKey | None:
+        """The key that the run needs while it is unfinished."""
+        key = get_unique_key(self.envelope)
+        if key is not None and key[0] == "queued" and self.attempt:
+            return None
+        return key
 
     @property
     def urgency(self) -> tuple[int, datetime]:
@@ -103,8 +108,7 @@ class Ledger:
 
     # Dispatching
 
-    def find_duplicate(self, envelope: Envelope) -> Entry | None:
-        unique_key = get_unique_key(envelope)
+    def find_duplicate(self, unique_key: UniqueKey | None) -> Entry | None:
         return next(
             (entry for entry in self.runs.values() if unique_key is not None and entry.unique_key == unique_key), None
         )
@@ -123,12 +127,11 @@ class Ledger:
     def accept(self, envelope: Envelope, now: datetime) -> Entry:
         due, expires_at = _times(envelope, now)
         state = RunState.SCHEDULED if due > now else RunState.QUEUED
-        entry = Entry(envelope, state, due, expires_at, envelope.max_attempts, now, unique_key=get_unique_key(envelope))
+        entry = Entry(envelope, state, due, expires_at, envelope.max_attempts, unique_key=get_unique_key(envelope))
         self.runs[entry.id] = entry
         return entry
 
     def replace(self, duplicate: Entry, envelope: Envelope, now: datetime) -> None:
-        duplicate.dispatched_at = now
         duplicate.state = advance(duplicate.state, Transition.REPLACE)
         duplicate.available_at, duplicate.expires_at = _times(envelope, now)
         duplicate.envelope = duplicate.envelope.model_copy(update={"expires_in": envelope.expires_in})
@@ -156,12 +159,7 @@ class Ledger:
         entry.state = advance(entry.state, Transition.CLAIM)
         entry.attempt += 1
         entry.owner = owner
-        if entry.unique_key is not None and entry.unique_key[0] == "queued":
-            entry.unique_key = ("started", entry.unique_key[1])
-            for other in self.runs.values():
-                is_older = other.attempt or (other.dispatched_at, other.id) < (entry.dispatched_at, entry.id)
-                if other is not entry and other.unique_key == entry.unique_key and is_older:
-                    other.is_superseded = True
+        entry.unique_key = entry.wanted_key
 
     def settle(self, settlement: Settlement, now: datetime) -> RunState | None:
         """Apply the settlement and return the state that the store must report."""
@@ -171,8 +169,6 @@ class Ledger:
         if entry.state is not RunState.RUNNING or (entry.attempt, entry.owner) != (fence.attempt, fence.owner):
             return self.settled.get(end)
         self._end(entry, settlement.decision, now)
-        if entry.is_waiting:
-            entry.unique_key = _key_after_requeue(entry, has_started=settlement.has_started or entry.attempt > 1)
         if settlement.ends_expiry:
             entry.expires_at = None
         self.settled[end] = entry.state
@@ -180,15 +176,13 @@ class Ledger:
 
     def _end(self, entry: Entry, decision: Decision, now: datetime) -> None:
         is_success = decision.transition is Transition.SUCCEED
-        if entry.unique_key is not None and entry.unique_key[0] == "started":
-            entry.is_superseded |= self.find_duplicate(entry.envelope) is not None
-        is_canceled = (entry.is_cancel_requested or entry.is_superseded) and not is_success
+        is_canceled = entry.is_cancel_requested and not is_success
         entry.state = advance(entry.state, Transition.CANCEL if is_canceled else decision.transition)
         entry.failures = decision.failures
         entry.lost_attempts = decision.lost_attempts
         entry.successes += is_success
         if entry.state in TERMINAL:
-            entry.unique_key = _key_after_finish(entry.unique_key)
+            entry.unique_key = None
         else:
             entry.available_at = now + timedelta(seconds=decision.delay)
             entry.seq += 1
@@ -202,18 +196,18 @@ class Ledger:
 
     def _withdraw(self, entry: Entry, transition: Transition) -> None:
         entry.state = advance(entry.state, transition)
-        entry.unique_key = _key_after_finish(entry.unique_key)
+        entry.unique_key = None
 
     def cancel(self, entry: Entry) -> None:
         if entry.is_waiting:
             self._withdraw(entry, Transition.CANCEL)
         elif entry.state is RunState.RUNNING:
             entry.is_cancel_requested = True
-            entry.unique_key = _key_after_finish(entry.unique_key)
+            entry.unique_key = None
 
     def reopen(self, entry: Entry, now: datetime) -> None:
         entry.state = advance(entry.state, Transition.REOPEN)
-        entry.unique_key = _key_after_requeue(entry, has_started=entry.attempt > 0)
+        entry.unique_key = entry.wanted_key
         if entry.available_at > now:
             entry.state = RunState.SCHEDULED
         entry.available_at = max(entry.available_at, now)
@@ -242,17 +236,6 @@ class Ledger:
 
 def get_unique_key(envelope: Envelope) -> UniqueKey | None:
     return None if envelope.unique is None else (envelope.unique["while_"], envelope.payload)
-
-
-def _key_after_requeue(entry: Entry, *, has_started: bool) -> UniqueKey | None:
-    rule = entry.envelope.unique
-    if has_started and rule is not None and rule["while_"] == "queued" and rule["on_conflict"] != "replace":
-        return ("started", entry.envelope.payload)
-    return get_unique_key(entry.envelope)
-
-
-def _key_after_finish(unique_key: UniqueKey | None) -> UniqueKey | None:
-    return None if unique_key is None or unique_key[0] == "active" else ("started", unique_key[1])
 
 
 def _times(envelope: Envelope, now: datetime) -> tuple[datetime, datetime | None]:

@@ -33,7 +33,7 @@ from actorjobs._worker.limits import LimitAwareStrategy
 from actorjobs._worker.maintenance.rescue import rescue_settlements
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, RunStateConflict
 from tests.store.conformance.support import EVERYTHING, JOB, cancel_run, ending, expire, worker
-from tests.store.reference_model import Entry, Ledger
+from tests.store.reference_model import Entry, Ledger, get_unique_key
 from tests.support.services import core_on
 
 T = TypeVar("T")
@@ -302,7 +302,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         self._do(self._dispatch_unique(self._process(which), envelope, on_conflict))
 
     async def _dispatch_unique(self, process: Process, envelope: Envelope, on_conflict: str) -> None:
-        duplicate = self._ledger.find_duplicate(envelope)
+        duplicate = self._ledger.find_duplicate(get_unique_key(envelope))
         if duplicate is None:
             await self._accept(process, envelope)
             return
@@ -518,11 +518,11 @@ class DeliveryMachine(RuleBasedStateMachine):
         self._do(self._reopen(self._entry(which)))
 
     async def _reopen(self, entry: Entry) -> None:
-        duplicate = self._ledger.find_duplicate(entry.envelope)
+        duplicate = self._ledger.find_duplicate(entry.wanted_key)
         if entry.state not in REOPENABLE:
             with pytest.raises(RunStateConflict):
                 await self._store.runs.reopen(entry.id, None, "ann")
-        elif duplicate is not None or entry.is_superseded or entry.has_lost_key:
+        elif duplicate is not None or entry.has_lost_key:
             with pytest.raises(DuplicateRun):
                 await self._store.runs.reopen(entry.id, None, "ann")
         else:

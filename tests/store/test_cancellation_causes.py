@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from functools import partial
 
 import pytest
-from actorjobs._store.lifecycle.supersession import SUPERSEDED
 
 import actorjobs as aj
 from actorjobs._model.lifecycle import RESULT_REJECTED, is_result_rejected
@@ -14,12 +12,9 @@ from actorjobs._model.run import Outcome, RunState, new_id
 from actorjobs._runtime.internals import get_store
 from actorjobs._store.store import Store
 from tests.store.conformance.features.dependencies import after, unblock
-from tests.store.conformance.features.uniqueness import unique
-from tests.store.conformance.support import accepted, cancel_run, end, envelope, take, taken
+from tests.store.conformance.support import accepted, cancel_run, end, envelope, taken
 
 pytestmark = pytest.mark.slow
-
-duplicate = partial(unique, aj.Unique(while_="queued"))
 
 
 @pytest.fixture
@@ -62,37 +57,12 @@ async def test_restored_run_can_be_canceled_separately(store: Store) -> None:
     assert (await store.runs.get(dependent)).state is RunState.CANCELED
 
 
-async def test_reason_does_not_supersede_a_run(store: Store) -> None:
-    [run_id] = await accepted(store, duplicate())
-    [claim] = await take(store)
-    await cancel_run(store, run_id, SUPERSEDED)
-    await end(store, claim, Outcome.CANCELED)
-    assert (await store.runs.reopen(run_id, None, None)).state is RunState.QUEUED
-
-
 @pytest.mark.parametrize("outcome", [Outcome.SUCCEEDED, Outcome.CANCELED])
 async def test_reason_does_not_reject_a_result(store: Store, outcome: Outcome) -> None:
     claim = await taken(store)
     await cancel_run(store, claim.run_id, RESULT_REJECTED)
     run = await end(store, claim, outcome)
     assert not is_result_rejected(run.state, run.reason)
-
-
-@pytest.mark.parametrize("event", ["cancellation", "migration"])
-async def test_run_stays_superseded_without_its_successor(store: Store, event: str) -> None:
-    [older] = await accepted(store, duplicate())
-    [old] = await take(store)
-    [newer] = await accepted(store, duplicate())
-    [new] = await take(store)
-    await end(store, new)
-    await store.runs.delete(newer)
-    if event == "cancellation":
-        await cancel_run(store, older, "not needed")
-    else:
-        await migrate_again(store)
-    assert (await end(store, old, Outcome.FAILED)).state is RunState.CANCELED
-    with pytest.raises(aj.DuplicateRun):
-        await store.runs.reopen(older, None, None)
 
 
 async def test_migration_finds_the_dependency_in_the_reason(client: aj.Runtime, store: Store) -> None:

@@ -322,8 +322,7 @@ async def test_callers_lock_timeout_is_unchanged(store: Store) -> None:
         await connection.commit()
 
 
-async def test_duplicate_from_old_snapshot_supersedes_failed_run(store: Store) -> None:
-    """Two duplicates then exist without detecting each other. The older is superseded when it fails."""
+async def test_duplicate_from_old_snapshot_does_not_join_a_started_run(store: Store) -> None:
     unique = {"unique": Unique(while_="queued").to_json()}
     await accepted(store, envelope(**unique))
     async with store.engine.connect() as connection:
@@ -332,9 +331,9 @@ async def test_duplicate_from_old_snapshot_supersedes_failed_run(store: Store) -
         [older] = await take(store)
         [newer] = await store.dispatches.insert_all([envelope(**unique)], connection)
         await connection.commit()
-    ended = await end(store, older, Outcome.FAILED)
-    assert (ended.state, ended.reason) == (RunState.CANCELED, "superseded by a newer run with the same unique key")
-    assert [claim.run_id for claim in await take(store)] == [newer.run_id]
+    await end(store, older, Outcome.FAILED)
+    await store.dependencies.sweep()
+    assert {claim.run_id for claim in await take(store)} == {older.run_id, newer.run_id}
 
 
 # --- Lost connections ------------------------------------------------------------------------------------------------

@@ -25,7 +25,6 @@ from actorjobs._model.claims import Claim
 from actorjobs._model.run import Accepted, Outcome, RunState
 from actorjobs._store.engine import dispatches
 from actorjobs._store.schema.tables import HEAD, VERSION_TABLE, runs
-from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import (
@@ -36,7 +35,7 @@ from actorjobs.errors import (
     TransactionRolledBack,
     ValueRejected,
 )
-from tests.store.conformance.features.uniqueness import unique
+from tests.store.conformance.features.uniqueness import dispatch_duplicate, unique
 from tests.store.conformance.support import (
     EVERYTHING,
     accepted,
@@ -540,13 +539,19 @@ async def test_canceled_callers_leak_no_connection(store: Store, admin: AsyncEng
 
 
 @pytest.mark.parametrize("isolation", ["READ COMMITTED", "REPEATABLE READ"])
-async def test_joined_run_starts_after_the_commit(store: Store, admin: AsyncEngine, isolation: str) -> None:
-    rule = Unique(while_="queued")
+@pytest.mark.parametrize("on_conflict", ["return", "replace"])
+async def test_open_duplicate_delays_no_run_and_starts_after_the_commit(
+    store: Store, admin: AsyncEngine, on_conflict: Any, isolation: str
+) -> None:
+    rule = Unique(while_="queued", on_conflict=on_conflict)
     [waiting] = await accepted(store, unique(rule))
     async with admin.execution_options(isolation_level=isolation).begin() as tx:
-        await store.dispatches.insert_all([unique(rule)], tx)
-        assert await take(store) == []
-    assert [claim.run_id for claim in await take(store)] == [waiting]
+        [deferred] = await store.dispatches.insert_all([unique(rule)], tx)
+        assert await dispatch_duplicate(store, unique(rule)) == waiting
+        await store.dependencies.sweep()
+        assert [claim.run_id for claim in await take(store)] == [waiting]
+    await store.dependencies.sweep()
+    assert [claim.run_id for claim in await take(store)] == [deferred.run_id]
 
 
 @pytest.mark.parametrize("isolation", ["READ COMMITTED", "REPEATABLE READ"])
@@ -554,17 +559,11 @@ async def test_joined_run_starts_after_the_commit(store: Store, admin: AsyncEngi
 async def test_open_debounce_blocks_no_settlement(
     store: Store, admin: AsyncEngine, outcome: Outcome, isolation: str
 ) -> None:
-    """Only a failure of the started duplicate depends on the commit, so it is postponed."""
     rule = Unique(while_="queued", on_conflict="replace")
     await accepted(store, unique(rule))
     [started] = await take(store)
     settlements = [ending(started, outcome), ending(await taken(store))]
     async with admin.execution_options(isolation_level=isolation).begin() as tx:
         await store.dispatches.insert_all([unique(rule)], tx)
-        state, unrelated = await store.attempts.settle(settlements, skip_locked=True)
-    assert unrelated is RunState.SUCCEEDED
-    if outcome is Outcome.SUCCEEDED:
-        assert state is RunState.SUCCEEDED
-    else:
-        assert isinstance(state, RowLocked)
-        assert await store.attempts.settle(settlements[:1]) == [RunState.CANCELED]
+        states = await store.attempts.settle(settlements, skip_locked=True)
+    assert states == [settlement.decision.state for settlement in settlements]

@@ -150,7 +150,7 @@ async def test_tick_that_is_rolled_back_is_an_error(traces: Traces, sqlite_url: 
 async def test_replaced_run_joins_the_trace_of_its_new_dispatch(
     traces: Traces, sqlite_url: str, clock: aj.VirtualClock
 ) -> None:
-    debounced = flaky.options(unique=aj.Unique(while_="queued", on_conflict="replace"))
+    debounced = flaky.options(unique=aj.Unique(on_conflict="replace"))
     async with traces.runtime(sqlite_url, flaky, clock=clock) as runtime:
         handle = await debounced.options(trace="link").dispatch()
         await clock.settle()

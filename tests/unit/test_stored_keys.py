@@ -11,19 +11,19 @@ RUN_ID = "019b76da-a800-7000-8000-000000000001"
 
 
 @pytest.mark.parametrize(
-    ("suffix", "digest", "is_released_at_start"),
+    ("suffix", "digest"),
     [
-        ("w", UniqueDigest(HASH, DigestKind.ACTIVE), False),
-        ("p", UniqueDigest(HASH, DigestKind.PERIOD), False),
-        ("p.0", UniqueDigest(HASH, DigestKind.PERIOD, "0"), False),
-        ("q", UniqueDigest(HASH, DigestKind.QUEUED), True),
-        (RUN_ID, UniqueDigest(HASH, RUN_ID), True),
+        ("w", UniqueDigest(HASH, DigestKind.ACTIVE)),
+        ("p", UniqueDigest(HASH, DigestKind.PERIOD)),
+        ("p.0", UniqueDigest(HASH, DigestKind.PERIOD, "0")),
+        ("q", UniqueDigest(HASH, DigestKind.QUEUED)),
+        (f"t{RUN_ID}", UniqueDigest(HASH, DigestKind.DEFERRED + RUN_ID)),
+        (RUN_ID, UniqueDigest(HASH, RUN_ID)),
     ],
 )
-def test_unique_digest(suffix: str, digest: UniqueDigest, is_released_at_start: bool) -> None:
+def test_unique_digest(suffix: str, digest: UniqueDigest) -> None:
     assert str(digest) == HASH + suffix
     assert UniqueDigest.parse(HASH + suffix) == digest
-    assert digest.is_released_at_start is is_released_at_start
 
 
 def test_batch_key() -> None:

@@ -31,16 +31,19 @@ from tests.integrations.django.errands.tasks import (
     export_everything,
     fail,
     give_up,
+    has_snoozed,
     has_started,
     linger,
     number,
     process_id,
+    publish,
     reindex,
     remind,
     snooze_once,
     synchronize,
 )
 from tests.integrations.django.shop.jobs import double
+from tests.support.waiting import TIMEOUT_SECONDS
 
 
 @task
@@ -191,6 +194,21 @@ class Tasks(TransactionTestCase):
             remind.enqueue()
         perform(reminder)
         assert reminder.return_value == 1
+
+    def test_latest_arguments_wait_for_the_started_run_of_their_key(self) -> None:
+        with start_blocking_portal() as portal, portal.wrap_async_context_manager(runtime):
+            with aj.tenant("acme"):
+                older = publish.enqueue(1, is_slow=True)
+                assert has_snoozed.wait(TIMEOUT_SECONDS)
+                newer = publish.enqueue(page=1)
+                other_page = publish.enqueue(2)
+            with aj.tenant("globex"):
+                other_tenant = publish.enqueue(1)
+            for result in (other_page, other_tenant):
+                portal.call(runtime.runs.wait, result.id, TIMEOUT_SECONDS)
+            assert portal.call(runtime.runs.get, newer.id).attempt == 0
+            portal.call(runtime.runs.cancel, older.id)
+            assert portal.call(runtime.runs.wait, newer.id, TIMEOUT_SECONDS).state == "succeeded"
 
     def test_new_optional_parameter_keeps_the_unique_key_and_runs_on_old_workers(self) -> None:
         @job_options(unique=aj.Unique())

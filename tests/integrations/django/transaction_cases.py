@@ -17,8 +17,10 @@ from actorjobs._store.engine import dispatches
 from actorjobs._store.lifecycle import admission
 from actorjobs.integrations.django.runtime import runtime
 from tests.integrations.django.job_cases import get_state
-from tests.integrations.django.shop.jobs import double
+from tests.integrations.django.shop.jobs import double, save_draft
 from tests.integrations.django.shop.models import Order
+from tests.integrations.django.view_cases import get_result, list_runs, rolled_back
+from tests.integrations.django.view_cases import worker as running_worker
 from tests.store.conformance.support import worker
 
 
@@ -38,6 +40,29 @@ def logged_statements() -> Generator[list[str]]:
         yield words
     finally:
         connection.close()
+
+
+class Debouncing(TransactionTestCase):
+    def test_commit_merges_the_dispatches_of_atomic_blocks(self) -> None:
+        debounced = save_draft.options(delay=3600)
+        for text in ("a", "ab", "abc"):
+            with transaction.atomic():
+                handle = debounced.dispatch_sync(1, text)
+                assert handle.existing == (connection.vendor == "sqlite" and text != "a")
+        with rolled_back():
+            debounced.dispatch_sync(1, "lost")
+        [run] = list_runs(state="scheduled")  # No worker has swept yet.
+        assert (run.payload["text"], run.is_blocked) == ("abc", False)
+        with transaction.atomic():
+            save_draft.dispatch_sync(1, "abcd")
+        with running_worker():
+            assert get_result(handle) == "abcd"
+        assert [succeeded.id for succeeded in list_runs(state="succeeded")] == [run.id]
+
+    def test_dispatch_outside_a_transaction_joins_immediately(self) -> None:
+        first, second = (save_draft.dispatch_sync(1, text) for text in ("a", "ab"))
+        assert (second.id, second.existing) == (first.id, True)
+        assert len(list_runs()) == 1
 
 
 class Statements(TransactionTestCase):

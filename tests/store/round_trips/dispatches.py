@@ -15,6 +15,7 @@ from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim
 from actorjobs._model.journal import GENERATED_KEY
 from actorjobs._model.run import Accepted, Envelope, Outcome, new_id
+from actorjobs._store.dependencies.graph import COMMIT
 from actorjobs._store.schema.tables import schedules
 from actorjobs.errors import DuplicateRun, IdempotencyConflict
 from tests.store.conformance.features.dependencies import after
@@ -130,19 +131,15 @@ async def dispatch_expired_keys(trial: Trial) -> None:
         await accepted(trial.store, *build(trial, keyed=True))
 
 
-@operation("failed keys", outcome=Outcome.FAILED, keyed=True)
-@operation("running duplicates", outcome=None, rule=DEBOUNCE)
-async def take_over(trial: Trial, outcome: Outcome | None, **fields: Any) -> None:
+@operation()
+async def take_over_failed_keys(trial: Trial) -> None:
     store = trial.store
     batches = await open_batches(trial)
-    claims = await start(trial, build(trial, **fields, batch=batches))
+    claims = await start(trial, build(trial, keyed=True, batch=batches))
     dependents = await accepted(store, *(after(claim.run_id) for claim in claims))
-    if outcome is not None:
-        await finish(trial, claims, outcome, permanent=True)
+    await finish(trial, claims, Outcome.FAILED, permanent=True)
     with trial.measure():
-        ids = await accepted(store, *build(trial, **fields))
-        if outcome is None:
-            await finish(trial, claims, Outcome.FAILED)
+        ids = await accepted(store, *build(trial, keyed=True))
     assert [run.batch for run in await store.runs.get_each(ids)] == batches
     assert [link.depends_on_id for link in await store.dependencies.list_for_runs(dependents)] == ids
 
@@ -188,6 +185,7 @@ async def dispatch_from_repeated_steps(trial: Trial) -> None:
 
 
 @operation("keys", keyed=True)
+@operation("replaced", rule=Unique(on_conflict="replace"))
 @operation("debounced", rule=DEBOUNCE)
 async def dispatch_in_transaction(trial: Trial, **fields: Any) -> None:
     ids = await accepted(trial.store, *build(trial, **fields))
@@ -202,7 +200,11 @@ async def dispatch_in_transaction(trial: Trial, **fields: Any) -> None:
         finally:
             engine.dispose()
 
-    assert [result.run_id for result in await asyncio.to_thread(dispatch)][: trial.size] == ids
+    results = (await asyncio.to_thread(dispatch))[: trial.size]
+    with trial.measure():
+        await trial.store.dependencies.unblock([COMMIT], ())
+    runs = await trial.store.runs.get_each([result.run_id for result in results])
+    assert [run.replayed_as or run.id for run in runs] == ids
 
 
 @operation()

@@ -56,6 +56,7 @@ def give_up() -> None:
 
 
 has_started = threading.Event()
+has_snoozed = threading.Event()
 
 
 @task
@@ -83,3 +84,11 @@ def reindex(index: str = "orders", region: str = "eu", is_full: bool = False) ->
 @task
 @job_options(limits=aj.Rate(1, per=86400, by="customer_id"), plaintext_fields=["customer_id"])
 def bill(customer_id: int) -> None: ...
+
+
+@task
+@job_options(unique=aj.Unique(["page"], while_="queued", on_conflict="replace"))
+def publish(page: int, is_slow: bool = False) -> None:
+    if is_slow:
+        has_snoozed.set()
+        raise aj.Snooze(3600)

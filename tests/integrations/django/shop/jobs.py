@@ -17,6 +17,11 @@ async def double(n: int) -> int:
     return 2 * n
 
 
+@aj.job("shop:save_draft", unique=aj.Unique(["page"], while_="queued", on_conflict="replace"))
+async def save_draft(page: int, text: str) -> str:
+    return text
+
+
 @aj.job("shop:sum_totals")
 async def sum_totals() -> int:
     return sum([order.total async for order in Order.objects.all()])

@@ -16,6 +16,8 @@ from actorjobs._model.run import Accepted, Envelope, Outcome, RunFilter, RunStat
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.errors import DuplicateRun, InvalidOption
+from tests.store.conformance.features.dependencies import advance_batches
+from tests.store.conformance.retention import KEEP_NOTHING, purge
 from tests.store.conformance.support import (
     OWNER,
     StoreFixtures,
@@ -59,7 +61,7 @@ class Uniqueness(StoreFixtures):
         assert await store.runs.get(dead.id) == dead
 
     @pytest.mark.core
-    async def test_quarantined_run_is_not_superseded(self, store: Store) -> None:
+    async def test_quarantined_run_can_be_retried(self, store: Store) -> None:
         claim = await taken(store, unique=Unique(while_="queued").to_json())
         await store.attempts.quarantine(claim.fence, "the result cannot be stored")
         assert (await store.runs.reopen(claim.run_id, None, None)).state is RunState.QUEUED
@@ -164,6 +166,33 @@ class Uniqueness(StoreFixtures):
         await travel(3600)
         await accepted(store, unique(rule))
 
+    @pytest.mark.core
+    @pytest.mark.parametrize("kind", ["plain", "batch member", "keyed", "short key", "long key"])
+    async def test_run_is_retained_until_its_period_ends(self, store: Store, travel: Travel, kind: str) -> None:
+        rule = Unique(period=3600)
+        batch = await store.batches.open(run_id(), "import")
+        fields: dict[str, Any] = {
+            "plain": {},
+            "batch member": {"batch": batch},
+            "keyed": {"idempotency_key": "k"},
+            "short key": {"idempotency_key": "k", "key_expires_in": 10},
+            "long key": {"idempotency_key": "k", "key_expires_in": 5000},
+        }
+        run = await brought_to(store, RunState.SUCCEEDED, payload=PAYLOAD, unique=rule.to_json(), **fields[kind])
+        await store.batches.seal(batch)
+        await advance_batches(store, batch)
+        for seconds in (60, 3539):
+            await travel(seconds)
+            await purge(store, KEEP_NOTHING)
+            assert await dispatch_duplicate(store, unique(rule)) == run.id
+        if kind == "short key":  # The expired key stays expired.
+            await accepted(store, envelope(idempotency_key="k"))
+        elif kind in ("keyed", "long key"):
+            assert await dispatch_duplicate(store, envelope(payload=PAYLOAD, idempotency_key="k")) == run.id
+        await travel(2)
+        await purge(store, KEEP_NOTHING)
+        assert bool(await store.runs.get_existing([run.id])) == (kind == "long key")
+
     async def test_retried_run_regains_unique_key_for_period(self, store: Store) -> None:
         rule = Unique(period=3600)
         run = await brought_to(store, RunState.DEAD_LETTERED, payload=PAYLOAD, unique=rule.to_json())
@@ -258,20 +287,16 @@ class Uniqueness(StoreFixtures):
 
     @pytest.mark.core
     @pytest.mark.parametrize("outcome", [Outcome.FAILED, Outcome.SNOOZED, Outcome.INTERRUPTED, Outcome.LOST])
-    async def test_superseded_run_is_not_retried(self, store: Store, outcome: Outcome) -> None:
+    async def test_started_run_is_retried_without_its_key(self, store: Store, outcome: Outcome) -> None:
         rule = Unique(("email",), while_="queued", on_conflict="replace")
         await accepted(store, unique(rule))
         [old] = await take(store)
-        [newer] = await accepted(store, unique(rule, payload=PAYLOAD | {"n": 2}))
+        await accepted(store, unique(rule, payload=PAYLOAD | {"n": 2}))
         [new] = await take(store)
-        assert new.run_id == newer
-        ended = await end(store, old, outcome)
-        assert (ended.state, ended.reason) == (RunState.CANCELED, "superseded by a newer run with the same unique key")
-        with pytest.raises(DuplicateRun, match=f"was replaced by run {newer}"):
-            await store.runs.reopen(old.run_id, None, None)
-        assert (await end(store, new, outcome)).state not in TERMINAL
-        # It holds the key again.
-        assert await dispatch_duplicate(store, unique(rule, payload=PAYLOAD | {"n": 3})) == newer
+        for claim in (old, new):
+            assert (await end(store, claim, outcome)).state in WAITING
+        await accepted(store, unique(rule, payload=PAYLOAD | {"n": 3}))
+        assert [run.payload["n"] for run in await store.runs.get_each([old.run_id, new.run_id])] == [1, 2]
 
     async def test_rejected_group_takes_no_unique_key(self, store: Store) -> None:
         rule = Unique(("email",), while_="queued")
@@ -391,8 +416,8 @@ class Uniqueness(StoreFixtures):
         [other] = await accepted(store, envelope())
         claims.extend(await take(store))
         assert claims[-1].run_id == other
-        for claim in claims[:-2]:
-            assert (await end(store, claim, Outcome.FAILED)).state is RunState.CANCELED
+        for claim in claims:
+            assert (await end(store, claim, Outcome.FAILED)).state is RunState.RETRYING
 
     async def test_dispatch_can_race_with_completion_of_duplicate(self, store: Store, peer: Store) -> None:
         """Every dispatch returns a run, even if the duplicate finishes during the insert."""
@@ -409,14 +434,6 @@ class Uniqueness(StoreFixtures):
 
         await asyncio.gather(finish(), dispatch(), dispatch())
 
-    async def test_superseded_run_keeps_reason_of_cancellation_request(self, store: Store) -> None:
-        [older] = await accepted(store, unique(Unique(while_="queued")))
-        [claim] = await take(store)
-        await cancel_run(store, older, "not needed")
-        [newer] = await accepted(store, unique(Unique(while_="queued")))
-        await cancel_run(store, newer)
-        assert (await end(store, claim, Outcome.FAILED)).reason == "not needed"
-
     @pytest.mark.parametrize("rule", [Unique(), Unique(period=3600)], ids=["active", "period"])
     async def test_cancellation_request_frees_unique_key(self, store: Store, rule: Unique) -> None:
         await accepted(store, unique(rule))
@@ -426,23 +443,15 @@ class Uniqueness(StoreFixtures):
         assert (await end(store, claim)).state is RunState.SUCCEEDED
         assert await dispatch_duplicate(store, unique(rule)) == newer
 
-    @pytest.mark.parametrize("is_deleted", [False, True])
-    async def test_run_yields_to_finished_duplicate(self, store: Store, travel: Travel, is_deleted: bool) -> None:
-        """The newer run has the lower ID, because its envelope was built first."""
-        newer, older = (unique(Unique(while_="queued")) for _ in range(2))
-        await accepted(store, older)
-        [old] = await take(store)
-        before = await store.runs.get(older.id)
-        await travel(1)
-        await accepted(store, newer)
-        assert await store.runs.get(older.id) == before
-        [new] = await take(store)
-        await end(store, new)
-        if is_deleted:
-            await store.runs.delete(newer.id)
-        assert (await end(store, old, Outcome.FAILED)).state is RunState.CANCELED
-        with pytest.raises(DuplicateRun):
-            await store.runs.reopen(older.id, None, None)
+    @pytest.mark.parametrize("on_conflict", ["return", "replace", "raise"])
+    async def test_started_run_is_reopened_without_its_key(self, store: Store, clock: Clock, on_conflict: Any) -> None:
+        rule = Unique(while_="queued", on_conflict=on_conflict)
+        dead = await brought_to(store, RunState.DEAD_LETTERED, payload=PAYLOAD, unique=rule.to_json())
+        [waiting] = await accepted(store, unique(rule))
+        assert (await store.runs.reopen(dead.id, None, None)).state is RunState.QUEUED
+        await store.runs.reschedule(dead.id, clock.now(), None)
+        await cancel_run(store, waiting)
+        await accepted(store, unique(rule))
 
     async def test_history_of_a_key_does_not_accumulate(self, store: Store) -> None:
         ids: list[str] = []
@@ -450,10 +459,10 @@ class Uniqueness(StoreFixtures):
             ids += await accepted(store, unique(Unique(while_="queued")))
             [claim] = await take(store)
             await end(store, claim)
-        assert [(await store.runs.get(id)).unique_digest for id in ids[:-1]] == [None, None]
+        assert [(await store.runs.get(id)).unique_digest for id in ids] == [None] * 3
 
-    async def test_bulk_retry_prefers_newest_duplicate(self, store: Store) -> None:
+    async def test_bulk_retry_reopens_one_of_two_duplicates(self, store: Store) -> None:
         rule = Unique(while_="queued").to_json()
         ids = [(await brought_to(store, RunState.CANCELED, payload=PAYLOAD, unique=rule)).id for _ in range(2)]
         results = await store.runs.reopen_many(ids, None, None)
-        assert [isinstance(result, DuplicateRun) for result in results] == [True, False]
+        assert sum(isinstance(result, DuplicateRun) for result in results) == 1

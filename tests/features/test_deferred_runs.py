@@ -1,0 +1,346 @@
+"""On a server, a `tx=` dispatch with `while_="queued"` joins a duplicate after its commit."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncGenerator
+from datetime import timedelta
+from random import Random
+from typing import Any
+
+import pytest
+from sqlalchemy import select
+from sqlalchemy.ext.asyncio import AsyncSession
+
+import actorjobs as aj
+from actorjobs._runtime.internals import get_store
+from actorjobs._store.schema.tables import dependencies, runs
+from tests.features.test_transaction_kinds import DRIVERS, Begin
+from tests.support.waiting import TIMEOUT_SECONDS, polling
+
+QUEUED = aj.Unique(["key"], while_="queued")
+LATEST = aj.Unique(["key"], while_="queued", on_conflict="replace")
+
+saved: list[str] = []
+
+
+@aj.job("deferred:save", unique=LATEST)
+async def save(text: str, key: int = 1) -> str:
+    saved.append(text)
+    return text
+
+
+@aj.job("deferred:refresh", unique=QUEUED)
+async def refresh(text: str, key: int = 1) -> str:
+    saved.append(text)
+    return text
+
+
+@aj.job("deferred:shout")
+async def shout(text: str) -> str:
+    return text.upper()
+
+
+@aj.job("deferred:await")
+async def wait_for_run(ctx: aj.DurableContext, run_id: str) -> str:
+    return await ctx.wait_for(save.handle(run_id))
+
+
+JOBS = [save, refresh, shout, wait_for_run]
+
+
+@pytest.fixture(autouse=True)
+def clear_saved() -> None:
+    saved.clear()
+
+
+@pytest.fixture
+async def runtime(any_url: str, clock: aj.VirtualClock) -> AsyncGenerator[aj.Runtime]:
+    async with aj.Runtime(store=any_url, jobs=JOBS, clock=clock) as runtime:
+        yield runtime
+
+
+@pytest.fixture
+async def client(any_url: str, clock: aj.VirtualClock) -> AsyncGenerator[aj.Runtime]:
+    async with aj.Runtime(store=any_url, jobs=JOBS, clock=clock).client() as runtime:
+        yield runtime
+
+
+async def dispatch_in_transaction(runtime: aj.Runtime, envelope: aj.Envelope) -> aj.RunHandle[Any]:
+    async with AsyncSession(runtime.store.engine) as session, session.begin():
+        return await runtime.dispatch(envelope, tx=session)
+
+
+async def leave_deferred(runtime: aj.Runtime, envelope: aj.Envelope) -> str:
+    """Commit a deferred run without checking it, as a process that then crashes would."""
+    async with runtime.store.engine.begin() as tx:
+        [accepted] = await get_store(runtime).dispatches.insert_all([envelope], tx)
+    assert (await runtime.runs.get(accepted.run_id)).is_blocked
+    return accepted.run_id
+
+
+async def sweep(runtime: aj.Runtime) -> None:
+    await get_store(runtime).dependencies.sweep()
+
+
+async def list_waiting(runtime: aj.Runtime) -> list[str]:
+    """Wait until no run is blocked, and return the texts of the waiting runs."""
+    async for _ in polling():
+        waiting = await runtime.runs.list(state=["scheduled", "queued"])
+        if not any(run.is_blocked for run in waiting):
+            break
+    return sorted(run.payload["text"] for run in waiting)
+
+
+@pytest.mark.core
+@pytest.mark.parametrize(("job", "expected"), [(save, "new"), (refresh, "old")], ids=["replace", "return"])
+@pytest.mark.parametrize("is_encrypted", [False, True], ids=["plaintext", "encrypted"])
+async def test_merged_run_is_canceled_and_its_handle_follows(
+    any_url: str, clock: aj.VirtualClock, job: Any, expected: str, is_encrypted: bool
+) -> None:
+    keys = aj.Keys(aj.Keys.generate()) if is_encrypted else None
+    async with aj.Runtime(store=any_url, jobs=JOBS, clock=clock, encryption=keys) as runtime:
+        holder = await job.options(delay=60).dispatch("old")
+        handle = await dispatch_in_transaction(runtime, job.options(delay=60).envelope("new"))
+        assert not handle.existing
+        await clock.advance(61)
+        run = await handle.run()
+        assert (run.state, run.replayed_as) == ("canceled", holder.id)
+        assert holder.id in run.reason
+        assert await handle.result(TIMEOUT_SECONDS) == expected
+        assert saved == [expected]
+        async with runtime.store.engine.connect() as connection:
+            assert (await connection.execute(select(dependencies))).all() == []
+
+
+async def test_rollback_leaves_the_holder_unchanged(client: aj.Runtime) -> None:
+    holder = await save.dispatch("old")
+    before = await holder.run()
+    async with AsyncSession(client.store.engine) as session:
+        await save.options(tx=session, delay=60).dispatch("new")
+    await sweep(client)
+    assert list(await client.runs.list()) == [before]
+
+
+@pytest.mark.core
+async def test_commit_triggers_the_check_without_a_sweep(any_url: str) -> None:
+    async with aj.Runtime(store=any_url, jobs=JOBS).client() as client:  # Only workers sweep.
+        for text in ("old", "new"):
+            await dispatch_in_transaction(client, save.envelope(text))
+        assert await list_waiting(client) == ["new"]
+
+
+@pytest.mark.parametrize("begin", DRIVERS)
+async def test_sweep_merges_the_run_of_a_raw_connection(
+    postgres_url: str, clock: aj.VirtualClock, begin: Begin
+) -> None:
+    async with aj.Runtime(store=postgres_url, jobs=JOBS, clock=clock):
+        await save.options(delay=60).dispatch("old")
+        async with begin(postgres_url) as tx:
+            handle = await save.options(tx=tx).dispatch("new")
+            await clock.advance(1)
+        await clock.advance(2)
+        assert (await handle.run()).state == "canceled"
+    assert saved == ["new"]
+
+
+@pytest.mark.parametrize("rule", [aj.Unique(["key"]), aj.Unique(["key"], while_="queued", on_conflict="raise")])
+async def test_other_rules_are_not_deferred(client: aj.Runtime, rule: aj.Unique) -> None:
+    handle = await dispatch_in_transaction(client, refresh.options(unique=rule).envelope("old"))
+    duplicate = refresh.options(unique=rule).envelope("new")
+    if rule.on_conflict == "raise":
+        with pytest.raises(aj.DuplicateRun):
+            await dispatch_in_transaction(client, duplicate)
+    else:
+        assert (await dispatch_in_transaction(client, duplicate)).id == handle.id
+
+
+async def test_sqlite_joins_immediately(sqlite_url: str, clock: aj.VirtualClock) -> None:
+    async with aj.Runtime(store=sqlite_url, jobs=JOBS, clock=clock).client() as client:
+        holder = await save.dispatch("old")
+        handle = await dispatch_in_transaction(client, save.envelope("new"))
+        assert (handle.id, handle.existing) == (holder.id, True)
+
+
+@pytest.mark.parametrize("has_holder", [False, True])
+async def test_dependents_follow_the_merge(runtime: aj.Runtime, clock: aj.VirtualClock, has_holder: bool) -> None:
+    for key in range(3) if has_holder else ():
+        await save.options(delay=60).dispatch("old", key)
+    await runtime.queues.pause("default")
+    await leave_deferred(runtime, save.envelope("earlier", 0))
+    async with runtime.batch("saves") as batch:  # A batch takes no `tx=`, but this member is deferred too.
+        await batch.dispatch(save, "member", 0)
+    async with AsyncSession(runtime.store.engine) as session, session.begin():
+        chain = await aj.chain(save.step("link", 1), shout.step()).dispatch(tx=session)
+        child = await save.options(tx=session, delay=10).dispatch("child", 2)
+        parent = await wait_for_run.options(tx=session).dispatch(child.id)
+    await clock.advance(1)
+    assert (await batch.progress()).state == "running"
+    await runtime.queues.resume("default")
+    await clock.advance(20)
+    assert [(await handle.run()).result for handle in (chain, parent)] == ["LINK", "child"]
+    progress = await batch.progress()
+    assert (progress.state, progress.total) == ("succeeded", 1)
+    assert sorted(saved) == ["child", "link", "member"]
+
+
+@pytest.mark.parametrize("has_holder", [False, True])
+@pytest.mark.parametrize("option", ["delay", "run_at"])
+async def test_timing_counts_from_the_dispatch(
+    client: aj.Runtime, clock: aj.VirtualClock, option: str, has_holder: bool
+) -> None:
+    if has_holder:
+        await save.dispatch("old")
+    due = clock.now() + timedelta(seconds=60)
+    timing = {"delay": 60} if option == "delay" else {"run_at": due}
+    await leave_deferred(client, save.options(expires_in=30, **timing).envelope("new"))
+    await clock.advance(10)
+    await sweep(client)
+    [run] = await client.runs.list(state="scheduled")
+    assert (run.payload["text"], run.available_at, run.expires_at) == ("new", due, due + timedelta(seconds=30))
+
+
+async def test_max_wait_limits_deferred_replacements(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+    debounced = save.options(unique=aj.Unique(["key"], while_="queued", on_conflict="replace", max_wait=20), delay=10)
+    for text in "abc":
+        await dispatch_in_transaction(runtime, debounced.envelope(text))
+        await clock.advance(7)
+    assert saved == ["c"]
+
+
+async def test_idempotency_key_follows_the_merge(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+    holder = await refresh.options(delay=60).dispatch("old")
+    keyed = refresh.options(idempotency_key="event-1")
+    await dispatch_in_transaction(runtime, keyed.envelope("new"))
+    for _ in range(2):  # While the holder is waiting, and after it has succeeded.
+        await clock.settle()
+        repeated = await dispatch_in_transaction(runtime, keyed.envelope("new"))
+        assert (repeated.id, repeated.existing) == (holder.id, True)
+        await clock.advance(61)
+    assert saved == ["old"]
+
+
+async def test_replacement_does_not_overtake_a_deferred_run(client: aj.Runtime) -> None:
+    await save.dispatch("first")
+    await leave_deferred(client, save.envelope("second"))
+    await save.dispatch("third")
+    assert await list_waiting(client) == ["third"]
+
+
+async def test_deferred_run_waits_for_an_earlier_locked_duplicate(client: aj.Runtime) -> None:
+    older, newer = [await leave_deferred(client, save.envelope(text)) for text in ("old", "new")]
+    unrelated = await leave_deferred(client, save.envelope("other", 2))
+    async with client.store.engine.begin() as other_process:
+        await other_process.execute(select(runs.c.id).where(runs.c.id == older).with_for_update())
+        await sweep(client)
+        assert [(await client.runs.get(run_id)).is_blocked for run_id in (newer, unrelated)] == [True, False]
+    await sweep(client)
+    assert await list_waiting(client) == ["new", "other"]
+
+
+async def test_namespaces_and_tenants_merge_separately(
+    client: aj.Runtime, any_url: str, clock: aj.VirtualClock
+) -> None:
+    async with aj.Runtime(store=any_url, jobs=JOBS, clock=clock, namespace="other").client() as other:
+        foreign = await leave_deferred(other, save.envelope("foreign"))
+        for tenant in ("acme", None):
+            await dispatch_in_transaction(client, save.options(tenant=tenant).envelope(f"of {tenant}"))
+        assert await list_waiting(client) == ["of None", "of acme"]
+        assert (await other.runs.get(foreign)).is_blocked
+        await sweep(other)
+        assert await list_waiting(other) == ["foreign"]
+
+
+@pytest.mark.parametrize("verb", ["retry", "replay"])
+async def test_canceled_deferred_run_can_be_restored(client: aj.Runtime, clock: aj.VirtualClock, verb: str) -> None:
+    run_id = await leave_deferred(client, save.options(delay=60).envelope("new"))
+    assert "merge it into a duplicate" in " ".join((await client.runs.explain(run_id)).reasons)
+    await client.runs.cancel(run_id)
+    await sweep(client)
+    assert await list_waiting(client) == []
+    await getattr(client.runs, verb)(run_id)
+    await sweep(client)
+    assert await list_waiting(client) == ["new"]
+    [run] = await client.runs.list(state=["scheduled", "queued"])
+    assert run.available_at == clock.now() + timedelta(seconds=60)
+
+
+async def test_merged_run_is_not_retried(client: aj.Runtime) -> None:
+    holder = await save.dispatch("old")
+    merged = await leave_deferred(client, save.envelope("new"))
+    await sweep(client)
+    assert holder.id in " ".join((await client.runs.explain(merged)).reasons)
+    with pytest.raises(aj.DuplicateRun, match=holder.id):
+        await client.runs.retry(merged)
+    await client.runs.retry_many(job=save.name, state="canceled")
+    assert await list_waiting(client) == ["new"]
+
+
+async def test_rescheduled_deferred_run_acquires_its_key(client: aj.Runtime, clock: aj.VirtualClock) -> None:
+    tomorrow = clock.now() + timedelta(days=1)
+    holder = await leave_deferred(client, save.envelope("first"))
+    await client.runs.reschedule(holder, tomorrow)
+    assert (await save.dispatch("second")).id == holder
+    with pytest.raises(aj.DuplicateRun):
+        await client.runs.reschedule(await leave_deferred(client, save.envelope("third")), tomorrow)
+    await sweep(client)
+    assert await list_waiting(client) == ["third"]
+
+
+@pytest.mark.long
+async def test_overlapping_and_mixed_dispatches_end_with_the_latest_payload(any_url: str) -> None:
+    """Two workers race with a client, and 30% of the attempts fail. The sleeps only vary the interleaving."""
+    random = Random(0)
+    applied = defaultdict[int, list[int]](list)
+    committed = 0
+
+    @aj.job("deferred:store", unique=LATEST, retry=aj.Retry(100, aj.Fixed(0.05)))
+    async def store(key: int, revision: int) -> None:
+        await asyncio.sleep(random.random() * 0.05)
+        if random.random() < 0.3:
+            raise ConnectionError
+        applied[key].append(revision)
+
+    @aj.job("deferred:recount", unique=QUEUED)
+    async def recount(key: int) -> int:
+        return committed
+
+    async def edit(key: int, revisions: range) -> list[aj.RunHandle[None]]:
+        handles = []
+        for revision in revisions:
+            envelope = store.envelope(key, revision)
+            if random.random() < 0.4:
+                handles.append(await dispatch_in_transaction(web, envelope))
+            else:
+                handles.append(await web.dispatch(envelope))
+            await asyncio.sleep(random.random() * 0.1)
+        return handles
+
+    async def request() -> list[tuple[int, aj.RunHandle[int]]]:
+        nonlocal committed
+        requests = []
+        for _ in range(40):
+            async with AsyncSession(web.store.engine) as session, session.begin():
+                handle = await web.dispatch(recount.envelope(1), tx=session)
+                await asyncio.sleep(0.03)
+                committed += 1
+                requests.append((committed, handle))
+        return requests
+
+    options: dict[str, Any] = {"store": any_url, "jobs": [store, recount], "dispatch_timeout": TIMEOUT_SECONDS}
+    async with aj.Runtime(**options).client() as web:
+        edits = await asyncio.gather(*(edit(key, range(10)) for key in range(5)))
+        # This transaction stays open throughout, and must delay nothing.
+        async with aj.Runtime(**options), aj.Runtime(**options), AsyncSession(web.store.engine) as idle:
+            await web.dispatch_many([recount.envelope(1), store.envelope(0, -1)], tx=idle)
+            requesting = asyncio.gather(request(), request(), request())
+            edits += await asyncio.gather(*(edit(key, range(10, 50)) for key in range(5)))
+            for requests in await requesting:
+                for number, handle in requests:
+                    assert await handle.result(TIMEOUT_SECONDS) >= number
+            for handles in edits:
+                await asyncio.gather(*(handle.result(TIMEOUT_SECONDS) for handle in handles))
+    for key in range(5):
+        assert applied[key] == sorted(applied[key])
+        assert applied[key][-1] == 49
