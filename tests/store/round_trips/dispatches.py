@@ -201,10 +201,18 @@ async def dispatch_in_transaction(trial: Trial, **fields: Any) -> None:
             engine.dispose()
 
     results = (await asyncio.to_thread(dispatch))[: trial.size]
-    with trial.measure():
-        await trial.store.dependencies.unblock([COMMIT], ())
+    await trial.store.dependencies.unblock([COMMIT], ())
     runs = await trial.store.runs.get_each([result.run_id for result in results])
     assert [run.replayed_as or run.id for run in runs] == ids
+
+
+@operation()
+async def merge_deferred(trial: Trial) -> None:
+    await accepted(trial.store, *build(trial, DEBOUNCE))
+    async with trial.store.engine.begin() as tx:
+        await trial.store.dispatches.insert_all(build(trial, DEBOUNCE), tx)
+    with trial.measure():
+        assert len((await trial.store.dependencies.unblock([COMMIT], ())).canceled) == trial.size
 
 
 @operation()
