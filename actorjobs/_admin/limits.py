@@ -8,7 +8,7 @@ from dataclasses import replace
 from actorjobs._admin.audit import OMITTED, AuditWriter
 from actorjobs._admin.filters import check_string
 from actorjobs._engine.services import Services
-from actorjobs._jobs.options.limits import MAX_LIMIT, MAX_PERIOD, Rule, check_setting, override_rule
+from actorjobs._jobs.options.limits import MAX_LIMIT, MAX_PERIOD, MAX_RATE, Rule, check_setting, override_rule
 from actorjobs._jobs.partition_key import is_digest, limit_key, limit_name, limit_value
 from actorjobs._jobs.partitions import DYNAMIC
 from actorjobs._store.reports import LimitUsage
@@ -75,8 +75,9 @@ class Limits:
             key: The limit key.
             concurrency: The maximum number of concurrent runs, from 0 to 1,000,000.
                 `None` keeps the current value.
-            rate: The maximum number of runs that may start per period, from 1 to
-                1,000,000. `None` keeps the current value.
+            rate: The maximum number of units per period, from 1 to one billion. A start
+                uses one unit, or the `cost` that its `Rate` declares. `None` keeps the
+                current value.
             per: The period for `rate`, in seconds or as a `timedelta`, from 0.01
                 seconds to 31 days. `None` keeps the current period, or means one second
                 if the key has no rate limit.
@@ -106,7 +107,7 @@ class Limits:
         if rate is None and current_rate is None:
             raise InvalidOption("Expected a rate with the period, because this key has no rate limit. Pass both.")
         return (
-            check_integer(current_rate if rate is None else rate, "rate", low=1, high=MAX_LIMIT),
+            check_integer(current_rate if rate is None else rate, "rate", low=1, high=MAX_RATE),
             seconds(current_per if per is None else per, "per", low=0.01, high=MAX_PERIOD),
         )
 

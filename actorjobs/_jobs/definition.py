@@ -12,6 +12,7 @@ from typing_extensions import TypeVar
 from actorjobs._codec import TypeCodec, decode, encode
 from actorjobs._imports import import_object
 from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.costs import check_declared_costs
 from actorjobs._jobs.dispatch.signature import JobSignature, result_codec
 from actorjobs._jobs.failure import Failure
 from actorjobs._jobs.options.chunk import Chunk
@@ -352,6 +353,7 @@ def define(
     )
     if definition.chunk is not None:
         _check_chunk(definition, definition.chunk)
+    check_declared_costs(definition, definition.limits)
     if definition.on_failure is not None:
         _check_callback(definition.on_failure)
     return definition

@@ -10,6 +10,9 @@ skip a blocked partition with one index seek. For example,
 - `acme` is the fairness key.
 - `crm-api` and `customer_id=42` are the limit keys.
 
+The runs of a partition can have different costs, which are in the `costs` column. The
+partition key only marks the limit keys that have one.
+
 The column is empty if the run is not yet due or no limits apply to its queue.
 
 Only `PartitionKey` parses and builds this text. The public constants are for SQL
@@ -25,7 +28,7 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from actorjobs._jobs.options.limits import MAX_VALUE_LENGTH
+from actorjobs._jobs.options.limits import MAX_RATE, MAX_VALUE_LENGTH
 from actorjobs._support.validation import normalize_name
 
 SEPARATOR: Final = "\x1f"
@@ -33,6 +36,8 @@ HOLDS: Final = "\x02!"
 """The part that follows the key of an `Ordered` limit with `on_dead_letter="hold"`."""
 _ORDERED: Final = "\x02"
 """The part that follows the key of any other `Ordered` limit."""
+_COST: Final = "\x03"
+"""The prefix of the part that follows a limit key with a cost."""
 _CHUNK: Final = "*"
 """The prefix that distinguishes the chunk key from the limit keys."""
 PARKED: Final = "~"
@@ -70,6 +75,8 @@ class PartitionKey(NamedTuple):
 
     It consists of digests, so it exposes no payload field.
     """
+    weighted: tuple[tuple[str, str], ...] = ()
+    """The members of `limit_keys` that have a cost, each with a digest of its `cost=`."""
     is_parked: bool = False
     """Whether claims skip the run, because an earlier run of its order blocks it."""
 
@@ -80,11 +87,14 @@ class PartitionKey(NamedTuple):
         head, *parts = text.removeprefix(PARKED).split(SEPARATOR)
         rank, has_fairness_key, fairness_key = head.partition("=")
         limit_keys: list[str] = []
+        weighted: list[tuple[str, str]] = []
         ordered_by = None
         chunk_key = None
         for part in parts:
             if part.startswith(_ORDERED) and limit_keys:
                 ordered_by = limit_keys[-1]
+            elif part.startswith(_COST) and limit_keys:
+                weighted.append((limit_keys[-1], part.removeprefix(_COST)))
             elif part.startswith(_CHUNK):
                 chunk_key = part.removeprefix(_CHUNK)
             else:
@@ -96,6 +106,7 @@ class PartitionKey(NamedTuple):
             ordered_by=ordered_by,
             holds_order=HOLDS in parts,
             chunk_key=chunk_key,
+            weighted=tuple(weighted),
             is_parked=text.startswith(PARKED),
         )
 
@@ -119,9 +130,21 @@ class PartitionKey(NamedTuple):
             parts.append(key)
             if key == self.ordered_by:
                 parts.append(HOLDS if self.holds_order else _ORDERED)
+            parts += [_COST + digest for weighted_key, digest in self.weighted if weighted_key == key]
         if self.chunk_key is not None:
             parts.append(_CHUNK + self.chunk_key)
         return parts
+
+    def read_costs(self, text: str | None) -> dict[str, int]:
+        """Return the units by weighted key, given a run's `costs` column.
+
+        The column lists them in the order of `weighted`. If it is corrupt, the run takes
+        one whole window.
+        """
+        values = (text or "").split()
+        if len(values) != len(self.weighted) or not all(map(str.isdecimal, values)):
+            return {key: MAX_RATE for key, _ in self.weighted}
+        return {key: int(value) for (key, _), value in zip(self.weighted, values, strict=True)}
 
     @property
     def order_key(self) -> str | None:
@@ -155,7 +178,16 @@ class PartitionKey(NamedTuple):
             parts.append("=")
         if self.ordered_by is not None:
             parts += [self.ordered_by, HOLDS if self.holds_order else _ORDERED]
+        for key, digest in self.weighted:
+            parts += [key, _COST + digest]
         return digest_value(SEPARATOR.join(parts))
+
+
+class Placement(NamedTuple):
+    """A run's `partition_key` and `costs` columns."""
+
+    partition_key: str = ""
+    costs: str | None = None
 
 
 def collect_limit_keys(partition_keys: Iterable[str]) -> set[str]:

@@ -1,6 +1,6 @@
 """Decide which limits apply to a run, and therefore which partition it waits in.
 
-`Partitions` answers two questions. `compute_key` returns the partition of a run, and
+`Partitions` answers two questions. `place` returns the partition of a run, and
 `rule` returns the limits of one of that partition's limit keys. A partition key holds
 no numbers from a limit, so a limit can be raised or lowered without moving any run.
 
@@ -19,12 +19,14 @@ from typing import Any, Final, NamedTuple, cast
 
 import orjson
 
+from actorjobs._jobs.costs import check_cost, check_declared_costs, digest_cost, to_units
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.limits import (
     By,
     Limit,
     Ordered,
+    Rate,
     Rule,
     field_names,
     limit_to_rule,
@@ -36,16 +38,17 @@ from actorjobs._jobs.options.unique import payload_digest, with_optional_fields
 from actorjobs._jobs.partition_key import (
     UNKNOWN,
     PartitionKey,
+    Placement,
     digest_value,
     format_value,
     limit_key,
     limit_name,
     limit_value,
 )
-from actorjobs._jobs.versions.payloads import decode_known
-from actorjobs._model.run import Envelope
+from actorjobs._jobs.versions.payloads import convert_payload, decode_known, is_partial
+from actorjobs._model.run import Envelope, ReceivedEnvelope
 from actorjobs._support.validation import normalize_name
-from actorjobs.errors import ActorJobsError, InvalidOption
+from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid
 
 logger = logging.getLogger("actorjobs.limits")
 
@@ -65,6 +68,8 @@ class _KeySpec:
     """Whether the value is secret and must be replaced with a digest."""
     unique: Mapping[str, Any] | None = None
     """The serialized `Unique` rule, if the value is the run's unique key."""
+    weighted: Rate | None = None
+    """The key's rate limit, if its cost is not 1."""
 
     @property
     def template(self) -> str:
@@ -175,6 +180,9 @@ class Partitions:
         if ordered is not None:
             self.ordered_queues[name] = ordered.key or default_key
         self._check_fields(name, queue)
+        for job in self._jobs.values():
+            if job.queue == name:
+                check_declared_costs(job, queue.limits)
 
     def _check_orders(self) -> None:
         """Raise `InvalidOption` if an order is ambiguous, or its key would expose a secret."""
@@ -256,6 +264,7 @@ class Partitions:
     ) -> tuple[_KeySpec, ...]:
         """Add the limits of a job or queue to `declared`, and return their keys."""
         specs: dict[str, _KeySpec] = {}
+        rates: dict[str, Rate] = {}
         for limit in limits:
             name = limit.key or default_key
             is_per_value = limit.by is not None
@@ -267,7 +276,13 @@ class Partitions:
                     "Give one of the limits another key=."
                 )
             self._merge_rule(name, limit_to_rule(limit), owner)
-            specs[name] = _KeySpec(name=name, by=limit.by, is_hidden=bool(limit.fields & hidden))
+            if isinstance(limit, Rate) and rates.setdefault(name, limit).cost != limit.cost:
+                raise InvalidOption(
+                    f"The limit key {name!r} of {owner} is declared with different cost= values. "
+                    "Give one of the limits another key=."
+                )
+            weighted = rates[name] if name in rates and rates[name].cost != 1 else None
+            specs[name] = _KeySpec(name=name, by=limit.by, is_hidden=bool(limit.fields & hidden), weighted=weighted)
         # Keys that many runs share come first. The store relies on this order when it scans partitions.
         return tuple(sorted(specs.values(), key=lambda spec: (spec.by is not None, spec.name)))
 
@@ -351,6 +366,7 @@ class Partitions:
                 ordered_by=self.ordered_jobs.get(job),
                 holds_order=_holds_order(_find_ordered(self._jobs[job].limits)),
                 chunk_key=self._chunk_names.get(job),
+                weighted=_list_weighted(specs),
             )
         for queue in (*self._queue_keys, *self._fair_by):
             layouts[f"queue {queue}"] = PartitionKey(
@@ -358,6 +374,7 @@ class Partitions:
                 limit_keys=tuple(spec.template for spec in self._queue_keys.get(queue, ())),
                 ordered_by=self.ordered_queues.get(queue),
                 holds_order=_holds_order(_find_ordered(self._queues[queue].limits)),
+                weighted=_list_weighted(self._queue_keys.get(queue, ())),
             )
         return {name: layout.digest_layout() for name, layout in layouts.items()}
 
@@ -371,17 +388,17 @@ class Partitions:
     def get_chunk(self, partition_key: str) -> Chunk | None:
         """Return the settings by which a partition's runs share calls, if they do."""
         key = PartitionKey.parse(partition_key)
-        # A client without the job's definition can put its runs in an ordered queue, where they go alone.
-        if key.chunk_name is None or key.ordered_by is not None:
+        # A dispatch can put the job's runs in a queue with an order or a cost, where they go alone.
+        if key.chunk_name is None or key.ordered_by is not None or key.weighted:
             return None
         return self._chunks.get(key.chunk_name)
 
     def reads_payload(self, job: str, queue: str) -> bool:
-        """Return `True` if the partition key depends on the run's payload."""
+        """Return `True` if the placement depends on the run's payload."""
         return any(by != "tenant" for by in self._list_selectors(job, queue))
 
     def key_fields(self, job: str, queue: str) -> set[str]:
-        """Return the payload fields that any `by=` of a job or its queue names."""
+        """Return the payload fields that any `by=` or `cost=` of a job or its queue names."""
         names: set[str] = set()
         for by in self._list_selectors(job, queue):
             names.update(field_names(by))
@@ -392,8 +409,12 @@ class Partitions:
         return names
 
     def _list_selectors(self, job: str, queue: str) -> list[By]:
-        """Return every `by=` and `fair_by=` that contributes to the partition key."""
-        selectors = [spec.by for spec in self._declared_keys(job, queue)]
+        """Return every `by=`, `cost=`, and `fair_by=` that contributes to a run's placement."""
+        selectors: list[By | None] = []
+        for spec in self._declared_keys(job, queue):
+            selectors.append(spec.by)
+            if spec.weighted is not None and not isinstance(spec.weighted.cost, int):
+                selectors.append(spec.weighted.cost)
         selectors.append(self._fair_by.get(queue))
         if job in self._chunk_names:
             selectors.append(self._chunks[self._chunk_names[job]].by)
@@ -406,36 +427,50 @@ class Partitions:
         return queue in self._fair_by
 
     def assign(self, envelope: Envelope) -> Envelope:
-        """Return the envelope with its partition key set.
+        """Return the envelope with its partition key and costs set.
 
         Raises:
             InvalidOption: A `by=` function failed.
+            PayloadInvalid: A cost is invalid, or exceeds its limit.
         """
-        is_due = not (envelope.delay or envelope.run_at or envelope.after)
-        # Workers assign the partition later if the run is not yet due or its keys are not known here.
-        partition_key = ""
-        if is_due and envelope.job in self._jobs:
-            partition_key = self.compute_key(envelope)
-            if envelope.version > self._jobs[envelope.job].version:
-                partition_key = ""
-        if partition_key == envelope.partition_key:
+        # Workers place the run later if it is not yet due or its keys are not known here.
+        placement = Placement()
+        job = self._jobs.get(envelope.job)
+        if job is not None:
+            self._check_costs(job, envelope)
+            if not (envelope.delay or envelope.run_at or envelope.after):
+                placement = self.place(envelope)
+            if envelope.version > job.version:
+                placement = Placement()
+        if placement == (envelope.partition_key, envelope.costs):
             return envelope
-        return envelope.model_copy(update={"partition_key": partition_key})
+        return envelope.model_copy(update=placement._asdict())
 
-    def compute_key(self, run: Envelope, *, strict: bool = True) -> str:
-        """Compute the partition key of a due run.
+    def _check_costs(self, job: Definition, envelope: Envelope) -> None:
+        rates = [spec.weighted for spec in self._declared_keys(job.name, envelope.queue) if spec.weighted]
+        # A message or a replay was accepted before, so refusing it now would lose its work.
+        is_accepted = isinstance(envelope, ReceivedEnvelope) or envelope.replay_of is not None
+        if not rates or is_accepted or envelope.version > job.version:
+            return
+        run = self._with_defaults(envelope)
+        for rate in rates:
+            cost = self._read_cost(rate, run)
+            if cost is not None or not is_partial(envelope):  # A chain link may receive its cost later.
+                check_cost(job.name, rate, cost)
+
+    def place(self, run: Envelope, *, strict: bool = True) -> Placement:
+        """Return the partition key and the costs of a due run.
 
         Only the envelope fields that affect limits are read. If a `by=` function fails,
         this method raises when `strict` is true and uses `UNKNOWN` otherwise.
-
-        Returns:
-            The partition key.
         """
         if not (self.is_partitioned(run.queue) or self.is_limited(run.job)):
-            return ""
+            return Placement()
+        run = self._with_defaults(run)
         keys = self._dynamic_keys(run.job, run.queue, run.tenant)
         order_name = self.order_name(run.job, run.queue, strict=strict)
         ordered_by = None
+        rates: dict[str, Rate] = {}
         for spec in self._declared_keys(run.job, run.queue):
             is_ordered = spec.name == order_name
             key = self._compute_limit_key(spec, run, strict, ordered=is_ordered)
@@ -443,17 +478,53 @@ class Partitions:
                 keys.append(key)
             if is_ordered:
                 ordered_by = key
+            if spec.weighted is not None:
+                rates[key] = spec.weighted
         fairness_key = None
         if run.queue in self._fair_by:
             fairness_key = format_value(self._resolve_value(self._fair_by[run.queue], run, strict))
-        return PartitionKey(
+        weighted = [key for key in keys if key in rates]
+        partition_key = PartitionKey(
             priority=run.priority,
             fairness_key=fairness_key,
             limit_keys=tuple(keys),
             ordered_by=ordered_by,
             holds_order=_holds_order(self._get_ordered(run.job, run.queue)),
             chunk_key=self._compute_chunk_key(run, strict),
-        ).format()
+            weighted=tuple((key, digest_cost(rates[key])) for key in weighted),
+        )
+        costs = " ".join(str(to_units(self._read_cost(rates[key], run))) for key in weighted)
+        return Placement(partition_key.format(), costs or None)
+
+    def _with_defaults(self, run: Envelope) -> Envelope:
+        """Return the run with the payload that its handler will receive, if the stored payload omits a field."""
+        job = self._jobs.get(run.job)
+        if job is None or not isinstance(run.payload, dict) or not self.reads_payload(run.job, run.queue):
+            return run
+        stored = cast("dict[str, Any]", run.payload)
+        if stored.keys() >= set(job.payload.fields or self.key_fields(run.job, run.queue)):
+            return run
+        try:
+            payload = convert_payload(job, stored, run.version)
+        except PayloadInvalid:  # Let the attempt report it.
+            return run
+        return run.model_copy(update={"payload": payload, "version": job.version})
+
+    def _read_cost(self, rate: Rate, run: Envelope) -> object:
+        cost: int | By = rate.cost
+        if isinstance(cost, int):
+            return cost
+        if not callable(cost):
+            return _read_field(cost, run)
+        with suppress(PayloadInvalid):
+            return cost(decode_known(self._jobs[run.job], run.payload, run.version))
+        return None
+
+    def add_operator_keys(self, partition_key: str, job: str, queue: str, tenant: str | None) -> str:
+        """Add the missing keys of a run that an operator has limited, and keep the rest of its partition key."""
+        stored = PartitionKey.parse(partition_key)
+        missing = [key for key in self._dynamic_keys(job, queue, tenant) if key not in stored.limit_keys]
+        return stored._replace(limit_keys=(*missing, *stored.limit_keys)).format() if missing else partition_key
 
     def is_current(self, partition_key: str, job: str, queue: str, tenant: str | None) -> bool:
         """Return `True` if a partition key matches the current limits and fairness."""
@@ -477,6 +548,9 @@ class Partitions:
         was_ordered = stored.ordered_by is not None
         is_ordered = ordered is not None
         if was_ordered != is_ordered or stored.holds_order != _holds_order(ordered):
+            return False
+        weighted = {limit_name(key): digest for key, digest in _list_weighted(self._declared_keys(job, queue))}
+        if weighted != {limit_name(key): digest for key, digest in stored.weighted}:
             return False
         expected = [spec.template for spec in self._declared_keys(job, queue)]
         expected += self._dynamic_keys(job, queue, tenant)
@@ -565,6 +639,10 @@ def _read_field(name: str, run: Envelope) -> object:
     if not isinstance(payload, dict):
         return None
     return cast("dict[str, Any]", payload).get(name)
+
+
+def _list_weighted(specs: Iterable[_KeySpec]) -> tuple[tuple[str, str], ...]:
+    return tuple((spec.template, digest_cost(spec.weighted)) for spec in specs if spec.weighted is not None)
 
 
 def _imply_order(job: Definition, queue: Queue | None) -> Ordered | None:

@@ -112,7 +112,11 @@ class Registry:
     def complete(self, envelope: Envelope) -> Envelope:
         """Apply the runtime's defaults to an envelope and assign its partition."""
         envelope = self.with_defaults(envelope)
-        return self.partitions.assign(envelope) if self.partitions.has_any or envelope.partition_key else envelope
+        return (
+            self.partitions.assign(envelope)
+            if self.partitions.has_any or envelope.partition_key or envelope.costs
+            else envelope
+        )
 
     def check_plaintext_fields(self) -> None:
         """Check that every job's `plaintext_fields` is complete and has no secrets.

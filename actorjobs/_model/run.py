@@ -507,6 +507,7 @@ class Envelope(BaseModel):
         script: The current import path of the handler, as `module:qualname`. It is
             `None` if neither this process nor any worker has ever registered the job.
         partition_key: The run's partition, derived from the job's limits on acceptance.
+        costs: The run's costs under the rate limits of its partition, derived with it.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -549,6 +550,7 @@ class Envelope(BaseModel):
     meta: dict[str, Any] = Field(default_factory=dict)
     script: str | None = None
     partition_key: str = ""
+    costs: str | None = None
 
     @property
     def trace_id(self) -> str | None:

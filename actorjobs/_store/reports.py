@@ -406,6 +406,10 @@ class LimitUsage:
         waiting: The number of due runs with this key.
         is_set: Whether an operator has overridden the limit.
         reason: The reason given for the override, if any.
+        used_units: For a rate limit with a cost, the units charged within its window,
+            or `None` if the key is idle.
+        waiting_units: For a rate limit with a cost, the total cost of the due runs, or
+            `None` if there are none.
     """
 
     key: str
@@ -416,3 +420,5 @@ class LimitUsage:
     waiting: int
     is_set: bool
     reason: str | None = None
+    used_units: int | None = None
+    waiting_units: int | None = None

@@ -643,6 +643,12 @@ def _explain_limits(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]
             yield LIMITED, f"{limit.key} was paused by an operator{reason}."
             continue
         yield LIMITED, f"Limit ({limit.rule}) reached for {limit.key}."
+        if limit.used_units is not None and limit.waiting_units is not None:
+            needed = f"this run and the runs ahead of it need {limit.waiting_units:,}"
+            yield (
+                LIMITED,
+                f"The current window has used {plural(limit.used_units, 'unit', '{:,}'.format)}, and {needed}.",
+            )
         holders = snapshot.holders.get(limit.key)
         if holders:
             labels = [
@@ -656,7 +662,11 @@ def _explain_limits(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]
     for run_id in held[:MAX_HOLDERS_SHOWN]:
         yield LIMITED, f"Run {run_id} {STILL_EXECUTING}. {advise_release(run_id)}"
     delays = [delay for limit in limits if (delay := _estimate_delay(snapshot, limit)) is not None]
-    if delays and not (paused or held):
+    if paused or held:
+        return
+    if len(limits) > 1:
+        yield LIMITED, "It needs all of these limits at once, so runs that need only one can overtake it indefinitely."
+    elif delays:
         yield LIMITED, f"It should start in about {format_duration(max(delays))}."
 
 
@@ -665,7 +675,10 @@ def _estimate_delay(snapshot: RunSnapshot, limit: LimitUsage) -> float | None:
     rule = limit.rule
     if limit.available_at is not None:
         delay = (limit.available_at - snapshot.now).total_seconds()
-        return delay if rule.rate is None else delay + limit.waiting // rule.rate[0] * rule.rate[1]
+        if rule.rate is None:
+            return delay
+        units = limit.waiting + 1 if limit.waiting_units is None else limit.waiting_units
+        return delay + max(units - 1, 0) // rule.rate[0] * rule.rate[1]
     if rule.concurrency and snapshot.median_duration is not None:
         return (limit.waiting // rule.concurrency + 1) * snapshot.median_duration
     return None

@@ -103,7 +103,9 @@ def print_limits(limits: Sequence[LimitUsage], as_json: bool) -> None:
 
 def _format_row(limit: LimitUsage) -> Sequence[object]:
     is_set = "yes" if limit.is_set else ""
-    return limit.key, limit.rule, limit.running, limit.waiting, _format_next_start(limit), is_set, limit.reason
+    rule = limit.rule if limit.used_units is None else f"{limit.rule} ({limit.used_units:,} used)"
+    waiting = limit.waiting if limit.waiting_units is None else f"{limit.waiting:,} ({limit.waiting_units:,} units)"
+    return limit.key, rule, limit.running, waiting, _format_next_start(limit), is_set, limit.reason
 
 
 def _format_next_start(limit: LimitUsage) -> object:

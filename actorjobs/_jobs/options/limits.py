@@ -24,6 +24,7 @@ payload. For a job with plain parameters, the function receives a dictionary.
 """
 
 MAX_LIMIT: Final = 1_000_000
+MAX_RATE: Final = 1_000_000_000
 MAX_LIMITS_PER_JOB: Final = 5
 MAX_VALUE_LENGTH: Final = 40
 """The maximum length of a `by=` value. Longer values are stored as a digest."""
@@ -142,34 +143,46 @@ class Concurrency(Limit):
 
 @dataclass(frozen=True, slots=True, init=False)
 class Rate(Limit):
-    """A limit on the number of runs that start within a sliding time window.
+    """A limit on the starts, or on their total cost, within a sliding time window.
 
-    The limit applies across all workers. A start is counted when a worker claims the
-    run, slightly before the handler is called, so leave some headroom below a strict
-    external quota. Resuming a suspended run does not count as a start. See `Limit` for
-    how `key` and `by` group runs.
+    The limit applies across all workers. Every attempt is charged when a worker claims
+    the run, slightly before the handler is called, so leave some headroom below a strict
+    external quota. There are no refunds. Within a queue, a run that waits only for this
+    limit holds back the later runs of its key. See `Limit` for how `key` and `by` group
+    runs.
 
     Attributes:
-        limit: The maximum number of starts per key and window.
+        limit: The maximum number of units per key and window.
         per: The length of the window, in seconds.
+        cost: The number of units that a start uses, or the payload field that has it.
 
     Example:
         ```python
         @aj.job("crm:export", limits=aj.Rate(100, per=60, key="crm-api"))
         async def export(month: str) -> None: ...
+
+
+        @aj.job("llm:complete", limits=aj.Rate(90_000, per=60, cost="tokens"))
+        async def complete(prompt: str, tokens: int) -> None: ...
         ```
     """
 
     limit: int
     per: float
+    cost: int | str
 
-    def __init__(self, limit: int, *, per: Duration = 1.0, by: By | None = None, key: str | None = None) -> None:
+    def __init__(
+        self, limit: int, *, per: Duration = 1.0, cost: int | str = 1, by: By | None = None, key: str | None = None
+    ) -> None:
         """Create a rate limit.
 
         Args:
-            limit: The maximum number of starts per key and window, from 1 to 1,000,000.
+            limit: The maximum number of units per key and window, from 1 to one billion.
             per: The length of the window, in seconds or as a `timedelta`, from 0.01
                 seconds to 31 days.
+            cost: The number of units that a start uses, from 0 to `limit`, or the name
+                of a payload field that has it. A dispatch with any other value in that
+                field raises `PayloadInvalid`. Durable and chunked jobs cannot have a cost.
             by: A selector that gives each value its own limit.
             key: A name for sharing the limit between jobs.
 
@@ -178,10 +191,17 @@ class Rate(Limit):
         """
         set_fields(
             self,
-            limit=check_integer(limit, "limit", low=1, high=MAX_LIMIT),
+            limit=check_integer(limit, "limit", low=1, high=MAX_RATE),
             per=seconds(per, "per", low=0.01, high=MAX_PERIOD),
+            cost=normalize_name(cost) if isinstance(cost, str) else check_integer(cost, "cost", low=0, high=limit),
         )
         self._set_key(key, by)
+
+    @property
+    def fields(self) -> frozenset[str]:
+        """The field names in `by` and `cost`."""
+        names = frozenset(field_names(self.by))
+        return names | {self.cost} if isinstance(self.cost, str) else names
 
 
 @dataclass(frozen=True, slots=True, init=False)
@@ -292,7 +312,8 @@ class Rule:
     Attributes:
         is_paused: Whether runs with this key are prevented from starting.
         concurrency: The maximum number of running runs.
-        rate: The maximum number of starts and the window length in seconds.
+        rate: The maximum number of units and the window length in seconds.
+        is_weighted: Whether a start may use a number of units other than 1.
         breaker: The `after`, `of`, and `pause` values of a `Breaker`.
     """
 
@@ -300,6 +321,7 @@ class Rule:
 
     concurrency: int | None = None
     rate: tuple[int, float] | None = None
+    is_weighted: bool | None = None
     breaker: tuple[int, int, float] | None = None
 
     def __str__(self) -> str:
@@ -307,7 +329,8 @@ class Rule:
         if self.concurrency is not None:
             parts.append(f"{self.concurrency} concurrent")
         if self.rate is not None:
-            parts.append(f"{self.rate[0]} per {self.rate[1]:g} s")
+            amount = f"{self.rate[0]:,} units" if self.is_weighted else self.rate[0]
+            parts.append(f"{amount} per {self.rate[1]:g} s")
         if self.breaker is not None:
             parts.append("pause for {2:g} s if {0} of {1} attempts fail".format(*self.breaker))
         return ", ".join(parts) or "no limit"
@@ -321,7 +344,7 @@ def rule_to_json(rule: Rule) -> dict[str, Any]:
 def rule_from_json(data: Any) -> Rule:
     """Deserialize the output of `rule_to_json`, or raise `InvalidOption`."""
     try:
-        paused, concurrency, rate, breaker = (data.get(field.name) for field in fields(Rule))
+        paused, concurrency, rate, weighted, breaker = (data.get(field.name) for field in fields(Rule))
         if concurrency is not None:
             concurrency = check_integer(concurrency, "concurrency", low=0, high=MAX_LIMIT)
         if rate is not None:
@@ -329,7 +352,11 @@ def rule_from_json(data: Any) -> Rule:
         if breaker is not None:
             breaker = limit_to_rule(Breaker(after=breaker[0], of=breaker[1], pause=breaker[2])).breaker
         return Rule(
-            is_paused=None if paused is None else bool(paused), concurrency=concurrency, rate=rate, breaker=breaker
+            is_paused=None if paused is None else bool(paused),
+            concurrency=concurrency,
+            rate=rate,
+            is_weighted=True if weighted else None,
+            breaker=breaker,
         )
     except (AttributeError, LookupError, TypeError):
         raise InvalidOption(
@@ -350,7 +377,7 @@ def limit_to_rule(limit: Limit) -> Rule:
         case Ordered():
             return Rule(concurrency=1)
         case Rate():
-            return Rule(rate=(limit.limit, limit.per))
+            return Rule(rate=(limit.limit, limit.per), is_weighted=None if limit.cost == 1 else True)
         case Breaker():
             return Rule(breaker=(limit.after, limit.of, limit.pause))
         case _:

@@ -15,8 +15,10 @@ On PostgreSQL, if the last scan found a *sole partition* with only concurrency l
 the next claim first tries all three steps in one round trip. If the queue has other due
 runs, a full claim follows.
 
-Two features build on partitions:
+Three features build on partitions:
 
+- For `Rate(cost=)`, a claim reads the cost of each candidate, and stops at the first run
+  that a key cannot afford (`budgets`).
 - For `Ordered`, a claim takes only the head of each key (`ordering`). The head is the
   earliest run in either of two indexes. The first is on `order_key`, a column that
   outlasts the partition key. The second sorts retried, replayed, and rescheduled runs

@@ -18,9 +18,10 @@ from sqlalchemy import Connection
 
 from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.limits import Rule
-from actorjobs._jobs.partition_key import PartitionKey, collect_limit_keys, limit_name
+from actorjobs._jobs.partition_key import PartitionKey, Placement, collect_limit_keys, limit_name
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
 from actorjobs._store.context import StoreContext
+from actorjobs._store.limits.budgets import Budgets
 from actorjobs._store.limits.chunks import MAX_CHUNKS, ChunkClaimer
 from actorjobs._store.limits.cursor import MAX_PARTITIONS, Candidates, PartitionCursor
 from actorjobs._store.limits.fairness import Capacity, FairQueueState, choose
@@ -28,7 +29,7 @@ from actorjobs._store.limits.keys import KeyLocks, KeysLocked, LockedKeys, Missi
 from actorjobs._store.limits.ordering import HeadCheck, Ordering
 from actorjobs._store.limits.overrides import load_overrides
 from actorjobs._store.limits.statements import PartitionSql, SolePartition
-from actorjobs._store.limits.stored_runs import compute_partition_key
+from actorjobs._store.limits.stored_runs import compute_placement
 from actorjobs._store.limits.versions import LimitVersions, partition_layout
 from actorjobs._store.schema.columns import to_micros
 
@@ -38,6 +39,7 @@ READ_AHEAD_PARTITIONS = 4
 
 Every other partition contributes at most one run.
 """
+MAX_HOLDERS = 10_000
 WARM_UP_SECONDS = 0.5
 """The time after the first claim during which rate limits allow for a cold start."""
 
@@ -70,6 +72,8 @@ class _QueueState:
     """The shortest wait of the incomplete chunks in the current round of the cursor."""
     sole_partition: str = ""
     """The partition that the last scan found, if it found exactly one."""
+    holders: dict[str, str] = field(default_factory=dict[str, str])
+    """The partition whose run last held back each weighted key."""
 
 
 @dataclass(slots=True)
@@ -87,6 +91,8 @@ class _Scan:
     assign_in: float | None = None
     """The seconds until the next assignment, if this transaction skipped assignment."""
     order: HeadCheck = field(default_factory=HeadCheck)
+    budgets: Budgets | None = None
+    """The budgets of the weighted keys, if the candidates have any."""
 
 
 class PartitionClaimer:
@@ -151,7 +157,12 @@ class PartitionClaimer:
             has_suspect = bool(self._sql.find_poison_candidates(connection, scan.where, 1))
             return self._sweep(scan, ClaimResult(claims=(), has_poison_candidates=has_suspect))
         locked = self._lock_keys(scan)
-        capacity = Capacity(request.limit, {key: limiter.available for key, limiter in locked.limiters.items()})
+        available = {key: limiter.available for key, limiter in locked.limiters.items()}
+        budgets = Budgets(locked.limiters, scan.candidates)
+        if budgets.remaining:
+            scan.budgets = budgets
+            available |= {key: locked.limiters[key].slots for key in budgets.remaining}
+        capacity = Capacity(request.limit, available)
         self._keep_heads(scan, capacity, locked.now)
         claims = self._take(scan, capacity, locked.now)
         return self._sweep(scan, self._finish(scan, claims, locked, capacity))
@@ -225,7 +236,20 @@ class PartitionClaimer:
     def _find(self, scan: _Scan) -> Candidates:
         if scan.request.poison_candidates:
             return self._sql.find_poison_candidates(scan.connection, scan.where, MAX_PARTITIONS)
-        return scan.queue.cursor.next(scan.request.limit, partial(self._sql.partitions, scan.connection, scan.where))
+        found = scan.queue.cursor.next(scan.request.limit, partial(self._sql.partitions, scan.connection, scan.where))
+        return found | self._find_holders(scan, found) if scan.queue.holders else found
+
+    def _find_holders(self, scan: _Scan, found: Candidates) -> Candidates:
+        """Return the partitions that hold back the keys of those found, which a partial scan can miss."""
+        holders = scan.queue.holders
+        missed = {key: holders[key] for key in collect_limit_keys(found) & holders.keys() if holders[key] not in found}
+        first = self._sql.first(scan.connection, scan.where, dict.fromkeys(missed.values(), 1), scan.queue.cursor.since)
+        for key, partition_key in missed.items():
+            if not first[partition_key]:
+                del holders[key]
+        if not found or len(holders) > MAX_HOLDERS:
+            holders.clear()
+        return {partition_key: run_ids for partition_key, run_ids in first.items() if run_ids}
 
     def _assign_partitions(self, scan: _Scan, old: Collection[str] = (), only: Collection[str] | None = None) -> bool:
         """Move due runs to the partitions for their limits.
@@ -246,16 +270,17 @@ class PartitionClaimer:
         if not (old or partitions.is_partitioned(request.queue)):
             jobs = {job: version for job, version in jobs.items() if partitions.is_limited(job)}
         rows = self._lock_movable(scan, jobs, old)
-        assignments: dict[str, str] = {}
-        # Runs of the same kind share a partition key, unless their limits depend on the payload.
-        keys_by_kind: dict[Any, str] = {}
+        placements: dict[str, Placement] = {}
+        # Runs of the same kind share a placement, unless their limits depend on the payload.
+        by_kind: dict[Any, Placement] = {}
         for run_id, job, version, tenant, priority, payload, constructor_args in rows:
             kind = run_id if partitions.reads_payload(job, request.queue) else (job, tenant, priority)
-            if kind not in keys_by_kind:
+            if kind not in by_kind:
                 run = request.queue, run_id, job, version, tenant, priority, payload, constructor_args
-                keys_by_kind[kind] = compute_partition_key(self._context, run)
-            assignments[run_id] = keys_by_kind[kind]
-        self._sql.assign(scan.connection, assignments)
+                by_kind[kind] = compute_placement(self._context, run)
+            placements[run_id] = by_kind[kind]
+        self._sql.assign(scan.connection, {run_id: placed.partition_key for run_id, placed in placements.items()})
+        self._sql.set_costs(scan.connection, {run_id: costs for run_id, (_, costs) in placements.items() if costs})
         return bool(rows)
 
     def _lock_movable(self, scan: _Scan, jobs: Mapping[str, int], old: Collection[str]) -> Sequence[Any]:
@@ -304,7 +329,7 @@ class PartitionClaimer:
         chunks = {} if scan.request.poison_candidates else {key: chunk for key in free if (chunk := get_chunk(key))}
         if chunks:
             return self._take_with_chunks(scan, capacity, free, chunks, now)
-        if len(free) == 1 and not scan.request.poison_candidates and not scan.order.heads:
+        if len(free) == 1 and not (scan.request.poison_candidates or scan.order.heads or scan.budgets):
             [(partition_key, count)] = free.items()
             since = scan.queue.cursor.since(partition_key)
             return self._sql.claim_first(scan.connection, scan.where, partition_key, count, since, scan.owner, now)
@@ -334,8 +359,14 @@ class PartitionClaimer:
         return [claims[run_id] for run_id in run_ids if run_id in claims]
 
     def _choose(self, scan: _Scan, capacity: Capacity, free: Mapping[str, int]) -> Sequence[str]:
-        choice = choose(self._read_ahead(scan, free), capacity, scan.queue.fairness)
+        candidates = self._read_ahead(scan, free)
+        if scan.budgets:
+            weighted = [run_id for key, ids in candidates.items() if PartitionKey.parse(key).weighted for run_id in ids]
+            scan.budgets.placements = self._sql.lock_costs(scan.connection, weighted)
+        choice = choose(candidates, capacity, scan.queue.fairness, scan.budgets)
         scan.queue.fairness.record(choice)
+        if scan.budgets:
+            scan.queue.holders |= scan.budgets.holders
         return choice.run_ids
 
     def _read_ahead(self, scan: _Scan, free: Mapping[str, int]) -> Candidates:
@@ -366,7 +397,7 @@ class PartitionClaimer:
         """Charge the claims to their limits, and decide when to claim again."""
         kept = self._release_misplaced(scan, self._release_unchecked(scan, claims), locked)
         self.ordering.start(scan.connection, kept)
-        self._count_starts(kept, locked)
+        self._count_starts(scan, kept, locked)
         self._locks.save(scan.connection, locked)
         if claims and not kept:
             return ClaimResult(claims=(), next_due=0.0)
@@ -403,6 +434,7 @@ class PartitionClaimer:
         if stale:
             self._adopt_overrides(scan.connection)
             newer = self._adopt_newer_limits(scan, [kind[:2] for kind in stale], locked)
+            claims = self._apply_operator_keys(scan, claims, newer)
             stale = {kind for kind in stale if kind[1] not in newer}
         if not stale:
             return claims
@@ -422,6 +454,24 @@ class PartitionClaimer:
         self._sql.undo_claim(scan.connection, sorted(moved))
         self._assign_partitions(scan, {partition_key for partition_key, *_ in stale})
         self._assign_partitions(scan)
+        return [claim for claim in claims if claim.run_id not in moved]
+
+    def _apply_operator_keys(self, scan: _Scan, claims: Sequence[Claim], jobs: Collection[str]) -> Sequence[Claim]:
+        """Release the runs of these jobs that lack a key which an operator has limited, and return the rest.
+
+        A newer worker has placed them, so their other keys must stay as they are.
+        """
+        moved: dict[str, str] = {}
+        for claim in claims:
+            if claim.job in jobs:
+                key = self._context.partitions.add_operator_keys(
+                    claim.partition_key, claim.job, claim.queue, claim.tenant
+                )
+                if key != claim.partition_key:
+                    moved |= {run.run_id: key for run in (claim, *claim.followers)}
+        if moved:
+            self._sql.undo_claim(scan.connection, sorted(moved))
+            self._sql.assign(scan.connection, moved)
         return [claim for claim in claims if claim.run_id not in moved]
 
     def _adopt_overrides(self, connection: Connection) -> None:
@@ -452,14 +502,15 @@ class PartitionClaimer:
             raise LimitsAdopted
         return newer.keys()
 
-    def _count_starts(self, claims: Sequence[Claim], locked: LockedKeys) -> None:
+    def _count_starts(self, scan: _Scan, claims: Sequence[Claim], locked: LockedKeys) -> None:
         if claims and self._warm_at == math.inf:
             self._warm_at = time.monotonic() + WARM_UP_SECONDS
         delay = self._pacing.cold_start_microseconds if time.monotonic() < self._warm_at else 0
+        units = scan.budgets.sum_costs(claims) if scan.budgets else {}
         for partition_key, count in Counter(claim.partition_key for claim in claims).items():
             for key in PartitionKey.parse(partition_key).limit_keys:
                 if key in locked.limiters:
-                    locked.limiters[key].take(count, delay)
+                    locked.limiters[key].take(count, delay, units.get((partition_key, key)))
 
     def _schedule_next(self, scan: _Scan, locked: LockedKeys, capacity: Capacity) -> ClaimResult:
         """Return an empty result with the delay until another claim may succeed."""
@@ -469,6 +520,8 @@ class PartitionClaimer:
             return ClaimResult(claims=(), next_due=0.0)
         later = self._context.dialect.next_due(scan.connection, self._context.namespace, scan.request.queue)
         now = to_micros(locked.now)
+        for key, cost in scan.budgets.shortfalls.items() if scan.budgets else ():
+            locked.limiters[key].next_cost = cost
         delays = [
             (at - now) / 1e6
             for limiter in locked.limiters.values()

@@ -8,6 +8,7 @@ from heapq import heapify, heappop, heappush
 from typing import NamedTuple
 
 from actorjobs._jobs.partition_key import PartitionKey
+from actorjobs._store.limits.budgets import Budgets
 
 MAX_FAIRNESS_KEYS = 10_000
 
@@ -57,8 +58,10 @@ class FairQueueState:
             }
 
 
-def choose(candidates: Mapping[str, Sequence[str]], capacity: Capacity, state: FairQueueState) -> Choice:
-    """Choose runs from each partition's candidates, without modifying the arguments.
+def choose(
+    candidates: Mapping[str, Sequence[str]], capacity: Capacity, state: FairQueueState, budgets: Budgets | None = None
+) -> Choice:
+    """Choose runs from each partition's candidates, and spend their costs from `budgets`.
 
     The highest priority goes first, then the least served fairness key, then the oldest
     run. A queue without `fair_by` has a single fairness key.
@@ -85,7 +88,7 @@ def choose(candidates: Mapping[str, Sequence[str]], capacity: Capacity, state: F
         _, time, fairness_key = heappop(heap)
         _, run_id, partition_key = waiting[fairness_key].pop()
         keys = [key for key in PartitionKey.parse(partition_key).limit_keys if key in remaining]
-        if all(remaining[key] > 0 for key in keys):
+        if all(remaining[key] > 0 for key in keys) and (budgets is None or budgets.spend(run_id, partition_key)):
             chosen.append(run_id)
             for key in keys:
                 remaining[key] -= 1

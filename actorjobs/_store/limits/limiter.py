@@ -51,14 +51,16 @@ def _state_adapter() -> TypeAdapter[_State]:
 class Limiter:
     """The concurrency, rate and circuit breaker state of one limit key.
 
-    `running` (the number of running runs with this key) and `now` are not stored.
+    `running` (the number of running runs with this key), `now`, and `next_cost` are not stored.
     """
 
     rule: Rule
     running: int = 0
     now: int = 0
+    next_cost: int = 1
+    """The number of units that the next run needs."""
     starts: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
-    """The starts within the last period, as `(time, number of runs)` pairs."""
+    """The starts within the last period, as `(time, units)` pairs."""
     attempts: str = ""
     """The most recent attempts, with "1" for a failure and "0" for a success."""
     until: int | None = None
@@ -90,12 +92,32 @@ class Limiter:
 
     @property
     def available(self) -> int:
-        """The number of runs that may start now."""
+        """The number of runs that may start now, if each costs `next_cost`."""
+        cost = self.cap(self.next_cost)
+        if self.rule.rate is None or cost == 0:
+            return self.slots
+        return min(self.slots, self.budget // cost)
+
+    @property
+    def used(self) -> int:
+        """The number of units that were charged within the rate window."""
+        return sum(units for _, units in self._recent_starts())
+
+    @property
+    def budget(self) -> int:
+        """The number of units that the rate limit has left, or 0 if there is none."""
+        return 0 if self.rule.rate is None else max(self.rule.rate[0] - self.used, 0)
+
+    def cap(self, cost: int) -> int:
+        """Reduce a cost to one whole window, because a run that needed more could never start."""
+        return cost if self.rule.rate is None else min(cost, self.rule.rate[0])
+
+    @property
+    def slots(self) -> int:
+        """The number of runs that may start now, apart from the rate limit."""
         capacities = [0 if self.rule.is_paused else MAX_LIMIT]
         if self.rule.concurrency is not None:
             capacities.append(self.rule.concurrency - self.running)
-        if self.rule.rate is not None:
-            capacities.append(self.rule.rate[0] - sum(count for _, count in self._recent_starts()))
         if self.rule.breaker is not None and self.until is not None:
             capacities.append(0 if self._next_probe_at > self.now else 1)
         return max(min(capacities), 0)
@@ -124,12 +146,11 @@ class Limiter:
             return None
         moments = [self._next_probe_at] if self.until is not None and self._next_probe_at > self.now else []
         if self.rule.rate is not None and (recent := self._recent_starts()):
-            limit, _ = self.rule.rate
-            remaining = sum(count for _, count in recent)
-            for at, count in recent:
-                if remaining < limit:
+            excess = self.used + self.cap(self.next_cost) - self.rule.rate[0]
+            for at, units in recent:
+                if excess <= 0:
                     break
-                remaining -= count
+                excess -= units
                 moments.append(at + self._period)
         return max(moments, default=None)
 
@@ -147,8 +168,8 @@ class Limiter:
         per = 0.0 if self.rule.rate is None else self.rule.rate[1]
         return round((per + min(MARGIN * per, MAX_MARGIN)) * SECOND)
 
-    def take(self, count: int = 1, delay: int = 0) -> None:
-        """Record that `count` runs start `delay` microseconds from now."""
+    def take(self, count: int = 1, delay: int = 0, units: int | None = None) -> None:
+        """Record that `count` runs start `delay` microseconds from now, using `units` in total or else one each."""
         self.running += count
         self.is_used = True
         if self.until is not None:
@@ -159,11 +180,13 @@ class Limiter:
         bucket = max(round(self.rule.rate[1] * SECOND / BUCKETS_PER_PERIOD), 1)
         self.starts = self._recent_starts()
         self.is_changed = True
+        if units is None:
+            units = count
         moment = max(self.now + delay, self.starts[-1][0] if self.starts else 0)
         if self.starts and self.starts[-1][0] // bucket == moment // bucket:
-            self.starts[-1] = (moment, self.starts[-1][1] + count)
+            self.starts[-1] = (moment, self.starts[-1][1] + units)
         else:
-            self.starts.append((moment, count))
+            self.starts.append((moment, units))
 
     def record_outcome(self, started: int, *, failed: bool) -> None:
         """Update the circuit breaker with an attempt that began at `started`."""

@@ -14,7 +14,7 @@ from actorjobs._model.run import BLOCKED_UNTIL
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.positions import is_holding
 from actorjobs._store.limits.statements import SET_ORDER_KEY_SQL
-from actorjobs._store.limits.stored_runs import compute_partition_key
+from actorjobs._store.limits.stored_runs import compute_placement
 from actorjobs._store.schema.bulk import fetch_among
 from actorjobs._store.schema.columns import read_id
 from actorjobs._store.schema.tables import HAS_POSITION_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, runs
@@ -134,7 +134,7 @@ FROM actorjobs_runs WHERE {syntax.in_ids} ORDER BY id {lock}"""
             definition = context.jobs.definitions.get(job)
             run_id = read_id(stored_id)
             run = queue, run_id, job, version, tenant, priority, payload, constructor_args
-            key = PartitionKey.parse(compute_partition_key(context, run)).order_key or ""
+            key = PartitionKey.parse(compute_placement(context, run).partition_key).order_key or ""
             if definition is None or version <= definition.version or (stored_key is None and has_order_value(key)):
                 by_key.setdefault(key, []).append(run_id)
         return by_key

@@ -18,6 +18,7 @@ from actorjobs._jobs.partition_key import PartitionKey, limit_name, limit_value
 from actorjobs._jobs.partitions import Partitions
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
 from actorjobs._store.engine.workers import load_active_metadata
+from actorjobs._store.limits.budgets import measure_demand
 from actorjobs._store.limits.keys import KeyLocks, LockedKeys, load_limiters
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads
@@ -84,11 +85,12 @@ class LimitStore(Repository):
         """Return the usage of these limit keys, or of all keys if `keys` is `None`.
 
         Keys with the most waiting runs come first. If `before` is a run ID, only runs
-        that were accepted before that run count as waiting.
+        that were accepted before that run count as waiting. `waiting_units` includes that run.
         """
         older = () if before is None else (runs.c.id < before,)
         waiting = _count_by_key(connection, self._context, WAITING_SQL, *older)
-        usages = compute_usage(connection, self._context, keys, waiting)
+        included = () if before is None else (runs.c.id <= before,)
+        usages = compute_usage(connection, self._context, keys, waiting, *included)
         return sorted(usages, key=lambda usage: (-usage.waiting, -usage.running, usage.key))[:limit]
 
     @reads
@@ -175,12 +177,17 @@ def row_to_setting(row: Row) -> LimitSetting:
 
 
 def compute_usage(
-    connection: Connection, context: StoreContext, keys: Collection[str] | None, waiting: Counter[str]
+    connection: Connection,
+    context: StoreContext,
+    keys: Collection[str] | None,
+    waiting: Counter[str],
+    *included: ColumnElement[bool],
 ) -> list[LimitUsage]:
     """Compute the current usage of these limit keys.
 
     If `keys` is `None`, include every key that is declared, overridden or in use.
-    `waiting` contains the number of waiting runs per key.
+    `waiting` contains the number of waiting runs per key. `included` selects the runs
+    whose costs count.
     """
     settings = {override.key: override for override in load_settings(connection, context.namespace)}
     partitions = _merge_limits(connection, context, list(settings.values()))
@@ -192,8 +199,11 @@ def compute_usage(
     if not rules:
         return []
     usages: list[LimitUsage] = []
-    for key, limiter in load_limiters(connection, context.namespace, rules, running, context.now(connection)).items():
+    limiters = load_limiters(connection, context.namespace, rules, running, context.now(connection))
+    demands = measure_demand(connection, context.namespace, limiters, *included)
+    for key, limiter in limiters.items():
         setting = settings.get(key) or settings.get(limit_name(key))
+        is_in_use = key in demands or limiter.used > 0  # The name of a `by=` limit has no budget of its own.
         usages.append(
             LimitUsage(
                 key=key,
@@ -202,6 +212,8 @@ def compute_usage(
                 available_at=None if limiter.available_at is None else from_micros(limiter.available_at),
                 running=running[key],
                 waiting=waiting[key],
+                used_units=limiter.used if limiter.rule.is_weighted and is_in_use else None,
+                waiting_units=demands[key].units if key in demands else None,
                 is_set=setting is not None,
                 reason=None if setting is None else setting.reason,
             )

@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, NamedTuple
 import orjson
 from sqlalchemy import Connection, TextClause
 
-from actorjobs._jobs.partition_key import END_OF_PARKED, PARKED, SEPARATOR, PartitionKey, has_order_value
+from actorjobs._jobs.partition_key import END_OF_PARKED, PARKED, SEPARATOR, PartitionKey, Placement, has_order_value
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
@@ -224,6 +224,9 @@ ORDER BY priority, available_at LIMIT {opaque(":each_most", "int")} {skipping}""
         self._due_times = self._text(
             f"SELECT id, available_at, lost_attempts FROM actorjobs_runs WHERE {syntax.in_ids}"
         )
+        self._lock_costs = self._text(
+            f"SELECT id, partition_key, costs FROM actorjobs_runs WHERE {syntax.in_ids} {skipping}"
+        )
         self._poisoned = self._text(f"""
 SELECT partition_key, id FROM actorjobs_runs {syntax.index_hint.format("actorjobs_runs_poison")}
 WHERE {in_queue}
@@ -430,6 +433,17 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         """Return the times at which runs became due, omitting runs with lost attempts."""
         rows = connection.execute(self._due_times, {"ids": self._syntax.pack_ids(run_ids)}) if run_ids else ()
         return {read_id(row[0]): self._syntax.to_datetime(row[1]) for row in rows if not row[2]}
+
+    def lock_costs(self, connection: Connection, run_ids: Sequence[str]) -> dict[str, Placement]:
+        """Lock runs, so that their costs cannot change before the claim. Locked runs are skipped."""
+        rows = connection.execute(self._lock_costs, {"ids": self._syntax.pack_ids(run_ids)}) if run_ids else ()
+        return {read_id(row[0]): Placement(row[1], row[2]) for row in rows}
+
+    def set_costs(self, connection: Connection, costs: Mapping[str, str]) -> None:
+        """Update the `costs` column of locked runs, given by run ID."""
+        if costs:
+            values = {run_id: NewKeys(costs=text) for run_id, text in costs.items()}
+            self._dialect.set_keys(connection, "costs = {costs}", values)
 
     def find_poison_candidates(
         self, connection: Connection, where: Mapping[str, Any], limit: int

@@ -1,9 +1,10 @@
-"""Compute the partition key of a stored run."""
+"""Compute the placement of a stored run."""
 
 from __future__ import annotations
 
 from typing import TypeAlias
 
+from actorjobs._jobs.partition_key import Placement
 from actorjobs._model.run import Envelope
 from actorjobs._store.context import StoreContext
 from actorjobs._store.sql.rows import read_json_column
@@ -13,8 +14,8 @@ StoredRun: TypeAlias = tuple[str, str, str, int, str, int, str, str | None]
 """A run's queue, ID, job, version, tenant, priority, payload, and constructor arguments."""
 
 
-def compute_partition_key(context: StoreContext, run: StoredRun) -> str:
-    """Return the partition key that this process's limits give a stored run."""
+def compute_placement(context: StoreContext, run: StoredRun) -> Placement:
+    """Return the partition key and the costs that this process's limits give a stored run."""
     queue, run_id, job, version, tenant, priority, payload, constructor_args = run
     # Decrypted here rather than on fetch, because most payloads are never read.
     row = context.cipher.decrypt_row({"id": run_id, "payload": payload, "constructor_args": constructor_args})
@@ -29,4 +30,4 @@ def compute_partition_key(context: StoreContext, run: StoredRun) -> str:
         constructor_args=read_json_column(row, "constructor_args", dict, []) or {},
     )
     with suppress_instrumentation(suppress=False):  # `upcast` and `by=` are application code.
-        return context.partitions.compute_key(envelope, strict=False)
+        return context.partitions.place(envelope, strict=False)

@@ -12,6 +12,7 @@ from sqlalchemy import Connection, Select, func, or_, select, update
 from actorjobs._jobs.partition_key import PARKED, PartitionKey, collect_limit_keys
 from actorjobs._model.claims import NextAttempt
 from actorjobs._store.context import Repository, reads, writes
+from actorjobs._store.limits.budgets import measure_demand
 from actorjobs._store.limits.keys import KeyLocks, load_limiters
 from actorjobs._store.schema.columns import force_index
 from actorjobs._store.schema.tables import queues, runs
@@ -45,7 +46,7 @@ class DepthStore(Repository):
         plain = due.where(runs.c.partition_key == "", runs.c.priority.in_(range(PRIORITIES)))
         rows: list[Any] = [*connection.execute(plain), *connection.execute(due.where(runs.c.partition_key > ""))]
         counts: dict[str, int] = {row[0]: row[1] for row in rows}
-        capacity = self._read_capacity(connection, collect_limit_keys(counts))
+        capacity = self._read_capacity(connection, queue, collect_limit_keys(counts))
         startable = 0
         for partition_key, count in counts.items():
             parsed = PartitionKey.parse(partition_key)
@@ -68,7 +69,7 @@ class DepthStore(Repository):
         query = select(*columns).where(*context.is_waiting_in(queue), is_due, runs.c.partition_key < PARKED)
         return force_index(query, runs, "actorjobs_runs_due")
 
-    def _read_capacity(self, connection: Connection, keys: set[str]) -> Counter[str]:
+    def _read_capacity(self, connection: Connection, queue: str, keys: set[str]) -> Counter[str]:
         """Return how many runs may start for each limited key, without locking it."""
         context = self._context
         rules = {key: rule for key in keys if (rule := context.partitions.rule(key)) is not None}
@@ -76,4 +77,7 @@ class DepthStore(Repository):
             return Counter()
         running, now = KeyLocks(context).count_running(connection)
         limiters = load_limiters(connection, context.namespace, rules, running, now)
-        return Counter({key: limiter.available for key, limiter in limiters.items()})
+        capacity = Counter({key: limiter.available for key, limiter in limiters.items()})
+        for key, demand in measure_demand(connection, context.namespace, limiters, runs.c.queue == queue).items():
+            capacity[key] = min(limiters[key].slots, demand.affordable)
+        return capacity

@@ -242,6 +242,7 @@ runs = Table(
     Column("expires_in", Double),  # A reschedule needs it to move `expires_at`.
     Column("canceled_with", Uuid),  # The run or batch whose end canceled this dependent. Its retry restores this run.
     Column("is_intermediate", Flag),  # True for a chain link in `batch` before the last. Ignored without a batch.
+    Column("costs", ShortText(120)),  # See `PartitionKey.read_costs`.
 )
 
 

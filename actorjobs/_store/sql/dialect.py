@@ -43,6 +43,7 @@ class NewKeys(TypedDict, total=False):
     """The values of one run for `Dialect.set_keys`."""
 
     partition_key: str
+    costs: str
     order_key: str
 
 
@@ -180,7 +181,7 @@ class Dialect(ABC):
     ) -> None:
         """Update locked runs with different keys, given by run ID, in one round trip.
 
-        `assignments` refers to a run's new keys as `{partition_key}` and `{order_key}`.
+        `assignments` refers to a run's new keys as `{partition_key}`, `{costs}`, and `{order_key}`.
         """
 
     def running_attempts(

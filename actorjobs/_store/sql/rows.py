@@ -474,6 +474,7 @@ _NOT_REPLAYED = {
     "attempt",
     "expires_in",
     "partition_key",
+    "costs",
     "batch",
     "is_intermediate",
     "idempotency_key",

@@ -38,6 +38,7 @@ from tests.integrations.django.errands.tasks import (
     reindex,
     remind,
     snooze_once,
+    summarize,
     synchronize,
 )
 from tests.integrations.django.shop.jobs import double
@@ -225,6 +226,17 @@ class Tasks(TransactionTestCase):
         second.refresh()
         assert (first.status, second.status, other.status) == ("SUCCESSFUL", "READY", "SUCCESSFUL")
 
+    def test_cost_is_read_from_arguments(self) -> None:
+        with aj.tenant("acme"):
+            with pytest.raises(aj.PayloadInvalid, match="'tokens', the cost of"):
+                summarize.enqueue("long", 101)
+            first = summarize.enqueue("default")
+            second = summarize.enqueue("positional", 40)
+            third = summarize.enqueue("named", tokens=1)
+        perform(first, second)
+        third.refresh()
+        assert (first.status, second.status, third.status) == ("SUCCESSFUL", "SUCCESSFUL", "READY")
+
     def test_encryption_leaves_only_plaintext_fields_readable(self) -> None:
         bill.enqueue(1042)
         with connection.cursor() as cursor:
@@ -239,6 +251,7 @@ class Tasks(TransactionTestCase):
             ({"priority": 9}, "priority="),
             ({"unique": aj.Unique(by=["n"])}, "The task's parameters are: a, b"),
             ({"limits": aj.Concurrency(1, by="n")}, "The task's parameters are: a, b"),
+            ({"limits": aj.Rate(9, cost="n")}, "The task's parameters are: a, b"),
             ({"limits": aj.Concurrency(1, by=("tenant", "a"))}, "not both"),
         ):
             with pytest.raises(InvalidOption, match=advice):

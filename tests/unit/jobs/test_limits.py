@@ -74,7 +74,7 @@ def test_none_is_unlimited_and_unusual_values_are_digested() -> None:
 def test_failing_key_function_in_a_worker_keeps_the_limit() -> None:
     partitions = make_partitions(aj.Concurrency(1, by=failing))
     [key] = PartitionKey.parse(
-        partitions.compute_key(aj.Envelope(job="of:job", queue="default", payload={}), strict=False)
+        partitions.place(aj.Envelope(job="of:job", queue="default", payload={}), strict=False).partition_key
     ).limit_keys
     assert partitions.rule(key) == Rule(concurrency=1)
 
@@ -185,7 +185,7 @@ def test_the_state_of_a_rate_stays_small() -> None:
 @pytest.mark.parametrize(("tenant", "listed"), [("acme", "acme"), ("a" * 50, "a" * 50), ("7", 7)])
 def test_weight_applies_to_long_and_numeric_values(tenant: str, listed: object) -> None:
     partitions = make_partitions(fair_by="tenant", weights={listed: 3})
-    key = partitions.compute_key(aj.Envelope(job="of:job", queue="default", tenant=tenant))
+    key = partitions.place(aj.Envelope(job="of:job", queue="default", tenant=tenant)).partition_key
     assert partitions.weight("default", key.partition("=")[2]) == 3
 
 

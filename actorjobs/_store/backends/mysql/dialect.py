@@ -151,7 +151,9 @@ class MysqlDialect(Dialect):
     def set_keys(
         self, connection: Connection, assignments: str, keys: Mapping[str, NewKeys], condition: str = "1 = 1"
     ) -> None:
-        assignments = assignments.format(partition_key="new_partition_key", order_key="new_order_key")
+        assignments = assignments.format(
+            partition_key="new_partition_key", costs="new_costs", order_key="new_order_key"
+        )
         rows = orjson.dumps([{**new, "id": run_id} for run_id, new in keys.items()]).decode()
         connection.exec_driver_sql(f"{sql.SET_KEYS} {assignments} WHERE {condition}", (rows,))
 

@@ -93,6 +93,7 @@ WHERE id IN ({{}})
 SET_KEYS = f"""
 UPDATE JSON_TABLE(%s, '$[*]' COLUMNS (run_id varchar(36) PATH '$.id',
     new_partition_key varchar(500) {UTF8} PATH '$.partition_key',
+    new_costs varchar(120) {UTF8} PATH '$.costs',
     new_order_key varchar(132) {UTF8} PATH '$.order_key')) d
   STRAIGHT_JOIN actorjobs_runs FORCE INDEX (PRIMARY) ON id = {_TO_BYTES.format("d.run_id")}
 SET"""

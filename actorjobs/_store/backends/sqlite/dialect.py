@@ -260,7 +260,7 @@ class SqliteDialect(Dialect):
     def set_keys(
         self, connection: Connection, assignments: str, keys: Mapping[str, NewKeys], condition: str = "1 = 1"
     ) -> None:
-        assignments = assignments.format(partition_key=":partition_key", order_key=":order_key")
+        assignments = assignments.format(partition_key=":partition_key", costs=":costs", order_key=":order_key")
         rows = [{**new, "id": to_bytes(run_id)} for run_id, new in keys.items()]
         connection.exec_driver_sql(f"UPDATE actorjobs_runs SET {assignments} WHERE id = :id AND {condition}", rows)
 

@@ -6,10 +6,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from functools import cache, partial
 from inspect import Parameter, signature
+from operator import methodcaller
 from typing import Any
 
 from actorjobs._codec.redaction import is_secret_name
-from actorjobs._jobs.options.limits import Limit, field_names
+from actorjobs._jobs.options.limits import Limit, Rate, field_names
 from actorjobs._jobs.options.spec import JobOptions
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.payloads import digest_defaults
@@ -101,18 +102,24 @@ def task_uniqueness(rule: Unique) -> Unique:
 
 
 def task_limit(limit: Limit, function: Function, takes_context: bool) -> Limit:
-    """Adapt a limit's key to a payload with `args` and `kwargs`."""
-    if limit.by in (None, "tenant", ("tenant",)):
-        return limit
-    get_key = limit.by if callable(limit.by) else partial(_build_limit_key, field_names(limit.by))
+    """Adapt a limit's key and cost to a payload with `args` and `kwargs`."""
     defaults = _find_defaults(function)
 
-    def by(payload: Mapping[str, Any]) -> object:
-        arguments = bind_arguments(function, takes_context, payload.get("args", ()), payload.get("kwargs", {}))
-        return get_key(defaults | arguments)
+    def adapt(select: Callable[[Mapping[str, Any]], object]) -> Callable[[Mapping[str, Any]], object]:
+        def by(payload: Mapping[str, Any]) -> object:
+            arguments = bind_arguments(function, takes_context, payload.get("args", ()), payload.get("kwargs", {}))
+            return select(defaults | arguments)
+
+        return by
 
     adapted = copy(limit)
-    set_fields(adapted, by=by)
+    if limit.by not in (None, "tenant", ("tenant",)):
+        get_key = limit.by if callable(limit.by) else partial(_build_limit_key, field_names(limit.by))
+        set_fields(adapted, by=adapt(get_key))
+    if isinstance(limit, Rate) and isinstance(limit.cost, str):
+        get_cost = adapt(methodcaller("get", limit.cost))
+        get_cost.__name__ = limit.cost
+        set_fields(adapted, cost=get_cost)
     return adapted
 
 

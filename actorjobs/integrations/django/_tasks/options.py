@@ -11,6 +11,7 @@ import django
 from typing_extensions import Unpack
 
 from actorjobs._jobs.definition import prefix_errors
+from actorjobs._jobs.options.limits import field_names
 from actorjobs._jobs.options.spec import JOB_CHECKS, JobOptions, check_options
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations.django._tasks.arguments import check_names
@@ -77,9 +78,9 @@ def _check(function: Callable[..., Any], options: JobOptions) -> None:
     if paths := checked.get("plaintext_fields"):
         check_names(function, "plaintext_fields", [path.partition(".")[0] for path in paths])
     for limit in checked.get("limits", ()):
-        if "tenant" in limit.fields and len(limit.fields) > 1:
+        names = field_names(limit.by)
+        if "tenant" in names and len(names) > 1:
             raise InvalidOption(
                 "A task's limits can be keyed by 'tenant' or by parameters, but not both. Use a job instead."
             )
-        if limit.by is not None and "tenant" not in limit.fields:
-            check_names(function, "limits", limit.fields)
+        check_names(function, "limits", limit.fields - {"tenant"})

@@ -83,3 +83,8 @@ def reindex(index: str = "orders", region: str = "eu", is_full: bool = False) ->
 @task
 @job_options(limits=aj.Rate(1, per=86400, by="customer_id"), plaintext_fields=["customer_id"])
 def bill(customer_id: int) -> None: ...
+
+
+@task
+@job_options(limits=aj.Rate(100, per=86400, cost="tokens", by="tenant", key="tokens"))
+def summarize(text: str, tokens: int = 60) -> None: ...

@@ -1,9 +1,11 @@
-"""Mark the earlier links of a batch's chains, and stop superseding started unique runs."""
+"""Mark the earlier links of a batch's chains, stop superseding started unique runs, and add costs."""
 
 from typing import Any
 
 import sqlalchemy as sa
 from alembic.operations import Operations
+from sqlalchemy.dialects import mysql, postgresql
+from sqlalchemy.types import TypeEngine
 
 revision = "0011"
 down_revision = "0010"
@@ -28,10 +30,12 @@ def upgrade(op: Operations) -> None:
     _add_column(op, sa.Column("is_intermediate", sa.Boolean))
     op.execute(_MARK_LINKS)
     _drop_column(op, "superseded_attempt")
+    _add_column(op, sa.Column("costs", _string(op.get_context().dialect, 120)))
 
 
 def downgrade(op: Operations) -> None:
     """Restore the columns, without their values."""
+    _drop_column(op, "costs")
     _add_column(op, sa.Column("superseded_attempt", sa.Integer))
     _drop_column(op, "is_intermediate")
     op.execute(sa.update(_IDENTITY).values(oldest_compatible=down_revision))
@@ -49,3 +53,12 @@ def _drop_column(op: Operations, name: str) -> None:
 
 def _has_column(op: Operations, name: str) -> bool:
     return any(column["name"] == name for column in sa.inspect(op.get_bind()).get_columns(_TABLE))
+
+
+def _string(dialect: sa.Dialect, length: int) -> TypeEngine[str]:
+    collation = "utf8mb4_nopad_bin" if getattr(dialect, "is_mariadb", False) else "utf8mb4_0900_bin"
+    return (
+        sa.String(length)
+        .with_variant(postgresql.VARCHAR(length, collation="C"), "postgresql")
+        .with_variant(mysql.VARCHAR(length, charset="utf8mb4", collation=collation), "mysql", "mariadb")
+    )

@@ -1,0 +1,54 @@
+"""Compute the number of units that a run's start uses from a `Rate` limit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from actorjobs._jobs.options.limits import MAX_RATE, Limit, Rate
+from actorjobs._jobs.partition_key import digest_value
+from actorjobs._support.validation import check_fields
+from actorjobs.errors import InvalidOption, PayloadInvalid
+
+if TYPE_CHECKING:
+    from actorjobs._jobs.definition import Definition
+
+
+def check_declared_costs(job: Definition, limits: Iterable[Limit]) -> None:
+    """Raise `InvalidOption` if the job's runs cannot be charged the costs of these limits."""
+    for rate in limits:
+        if not isinstance(rate, Rate) or rate.cost == 1:
+            continue
+        if job.is_durable or job.chunk:
+            reason = "every wake-up would be charged" if job.is_durable else "its runs share one start"
+            raise InvalidOption(
+                f"cost= cannot apply to the {'durable' if job.is_durable else 'chunked'} job {job.name!r}, because "
+                f"{reason}. Make the call in a child job, and declare the limit on that job."
+            )
+        if isinstance(rate.cost, str) and job.payload.fields is not None:
+            check_fields(f"The cost of job {job.name!r}", [rate.cost], job.payload.fields)
+
+
+def _get_name(rate: Rate) -> str:
+    """Return the name of a cost's field, or a constant cost as text."""
+    return str(getattr(rate.cost, "__name__", rate.cost))  # A Django task reads its field with a function.
+
+
+def digest_cost(rate: Rate) -> str:
+    """Return a digest that changes with `cost=`, so that a deploy recomputes the costs of waiting runs."""
+    return digest_value(_get_name(rate))[:8]
+
+
+def check_cost(job: str, rate: Rate, cost: object) -> None:
+    """Raise `PayloadInvalid` unless a dispatch's cost is an integer that fits into the limit."""
+    if type(cost) is not int or not 0 <= cost <= rate.limit:
+        received = f"{cost:,}" if type(cost) is int else f"a value of type {type(cost).__name__}"
+        raise PayloadInvalid(
+            f"Expected {_get_name(rate)!r}, the cost of {job}, to be an integer from 0 to its limit of "
+            f"{rate.limit:,}, got {received}. Correct the value, split the work into several runs, or raise the limit."
+        )
+
+
+def to_units(cost: object) -> int:
+    """Return the cost to store. An invalid cost takes one whole window, so that it cannot exceed the budget."""
+    return cost if type(cost) is int and 0 <= cost <= MAX_RATE else MAX_RATE
