@@ -20,6 +20,7 @@ from tests.simulation.databases import Row, commit
 from tests.simulation.features import (
     ATTEMPTS,
     BACKOFF,
+    BUDGET,
     CALLBACK,
     CENTS,
     DEADLINE,
@@ -75,6 +76,7 @@ async def get_session() -> AsyncIterator[Any]:
 @cache
 def build_model(cents_per_unit: int, has_note: bool) -> Any:
     fields: dict[str, Any] = {"number": int, "email": str, "account": int, "amount": int, "month": (int, 1)}
+    fields["tokens"] = (int, 1)
     model: Any = create_model("Item", **fields, **({"note": (str, "")} if has_note else {}))
     model.cents_per_unit = cents_per_unit
     return model
@@ -104,7 +106,9 @@ class Release:
 
     def item(self, request: Request) -> Any:
         amount = CENTS // self._model.cents_per_unit
-        return self._model(number=request.number, email=request.email, amount=amount, account=request.account)
+        return self._model(
+            number=request.number, email=request.email, amount=amount, account=request.account, tokens=request.tokens
+        )
 
     def _upcast(self, payload: dict[str, Any], version: int) -> dict[str, Any]:
         for change in self._upcasts[version - 1 :]:
@@ -119,7 +123,7 @@ class Release:
             "queue": self.queue,
             "retry": aj.Retry(self.attempts, aj.Fixed(BACKOFF)),
             "timeout": self.timeout,
-            "plaintext_fields": ["account", "number"],
+            "plaintext_fields": ["account", "number", "tokens"],
         }
         if self._upcasts:
             options |= {"version": self.version, "upcast": self._upcast}
@@ -173,6 +177,7 @@ class Release:
             },
             "limited": {"limits": aj.Concurrency(1, by="account", key="limited")},
             "rated": {"limits": aj.Rate(1, per=RATE_PERIOD)},
+            "weighted": {"limits": aj.Rate(BUDGET, per=RATE_PERIOD, cost="tokens")},
             "paced": {"limits": aj.Rate(1, per=RATE_PERIOD)},
             "breaker": {"limits": aj.Breaker(after=2, of=3, pause=RATE_PERIOD)},
             "ordered": {"limits": aj.Ordered(by="account")},

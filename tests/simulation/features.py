@@ -24,6 +24,9 @@ SNOOZE = 70
 TIMEOUT = 60
 RETENTION = 7 * 86400
 
+BUDGET = 5
+"""The units that the weighted job may use per `RATE_PERIOD`."""
+
 
 class Kind(NamedTuple):
     jobs: tuple[str, ...]
@@ -48,7 +51,7 @@ DURABLE = (*ORDERS, "agent", "promoted", "recorded", "resubmitted", "subscriptio
 _SIMPLE = ("plain", "parameters", "sync", "expiring", "retired", "distinct", "limited", "rated", "breaker", "streamed")
 
 KINDS = {
-    **{name: _kind(name) for name in (*_SIMPLE, *UNIQUE, *ORDERED, *TRANSACTIONAL, "paced", "resubmitted")},
+    **{name: _kind(name) for name in (*_SIMPLE, *UNIQUE, *ORDERED, *TRANSACTIONAL, "paced", "weighted", "resubmitted")},
     "referenced": _kind("referenced"),
     **{name: _kind(f"{name} pack", "charge receipt pack ship") for name in ORDERS},
     "chunked": _kind("chunked followup"),

@@ -12,6 +12,7 @@ from itertools import combinations
 import actorjobs as aj
 from tests.simulation.features import (
     ATTEMPTS,
+    BUDGET,
     CENTS,
     DEADLINE,
     DURABLE,
@@ -109,6 +110,9 @@ def _check_limits(ledger: Ledger, call: Call) -> Checks:
         # A sleep of up to a second is part of its attempt, so the call can trail the attempt's start.
         gap = RATE_PERIOD - TOLERANCE - (1 if call.effect == "paced" else 0)
         yield "rate", all(call.at - old.at >= gap for old in ledger.calls if old.job == call.job)
+    if call.effect == "weighted":
+        recent = [old for old in ledger.calls if old.job == call.job and call.at - old.at < RATE_PERIOD - TOLERANCE]
+        yield "rate", sum(old.request.tokens for old in (*recent, call) if not old.is_in_doubt) <= BUDGET
     for scope in call.scopes if call.start is call else ():
         yield "pause", scope not in ledger.paused
         if since := ledger.limited.get(scope):

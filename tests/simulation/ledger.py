@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
-from tests.simulation.features import UNIQUE
+from tests.simulation.features import BUDGET, UNIQUE
 from tests.support.fleet import Host
 
 Scope = tuple[Literal["job", "queue", "tenant"], str]
@@ -55,6 +55,10 @@ class Request:
     @property
     def tenant(self) -> str:
         return f"tenant{self.account}"
+
+    @property
+    def tokens(self) -> int:
+        return (BUDGET - self.number) % (BUDGET + 1)
 
     @property
     def schedule_name(self) -> str:

@@ -26,6 +26,7 @@ SCENARIOS = {
     "delayed retry": "outage 1; dispatch plain 1 0 80; advance 120; explain 1",
     "crashed refund": "dispatch saga 1; release add_step; restart 1; crash refund; cancel 1",
     "failure callback": "enable all_callbacks; outage 1; dispatch plain 1; advance 40; retry 1; kill 1; advance 40",
+    "token budget": "dispatch weighted 1; dispatch weighted 2; release add_limit; restart 1; dispatch weighted 3",
     "key of two tenants": "dispatch plain 1 0; dispatch plain 2 1",
     "key of two jobs": "dispatch plain 1; dispatch parameters 2",
     "step of two jobs": "dispatch saga 1; dispatch order 2",
@@ -33,6 +34,10 @@ SCENARIOS = {
 """A scenario for each of the main guarantees."""
 
 REGRESSIONS = {
+    "paused tenant while a deploy adds a limit": (
+        "enable fairness; pause tenant tenant0; release use_cents; rollout; release add_limit; restart 1; "
+        "dispatch completed 4 0 0"
+    ),
     "options of a newer release": "dispatch referenced 1 0 80; release add_timeout raise_attempts; rollout",
     "schedule in a retired queue": "dispatch scheduled 1; release move_queue; rollout; release retire_queue; rollout",
     "retry after an alert": "outage ship; dispatch order 1; approve 1; advance 200; recover; bulk retry",

@@ -8,7 +8,7 @@ import random
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from datetime import datetime
+from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -16,7 +16,7 @@ from sqlalchemy import select
 
 import actorjobs as aj
 from actorjobs._store.schema.tables import attempts, runs
-from tests.system.apps import crash_app
+from tests.system.apps import budget_app, crash_app
 from tests.system.support.fleet import choose_seed
 from tests.system.test_crash import SECONDS, WORKERS, Fleet, kill, wait_until_finished
 
@@ -109,3 +109,27 @@ async def test_limits_are_enforced_when_workers_are_killed(system_store_url: str
     assert max(peaks.values()) <= crash_app.PER_CUSTOMER, f"seed {seed}: {peaks}"
     assert overall_peak <= crash_app.TOTAL_CONCURRENCY, f"seed {seed}"
     assert excess <= 0, f"seed {seed}"
+
+
+@pytest.mark.long
+async def test_workers_share_a_token_budget(system_store_url: str, tmp_path: Path) -> None:
+    seed = choose_seed()
+    rng = random.Random(seed)
+    costs = [rng.randint(0, rng.choice((100, 1000, 1000, budget_app.BUDGET))) for _ in range(200)]
+    fleet = Fleet("tests.system.apps.budget_app:runtime", {"ACTORJOBS_STORE_URL": system_store_url}, tmp_path)
+    async with aj.Runtime(store=system_store_url, jobs=[budget_app.complete]).client() as runtime:
+        for _ in range(4):
+            await fleet.start()
+        try:
+            envelopes = [budget_app.complete.envelope(rng.randrange(30), cost) for cost in costs]
+            await runtime.dispatch_many(envelopes)
+            await wait_until_finished(runtime, fleet)
+        finally:
+            await fleet.stop()
+        async with runtime.store.engine.connect() as connection:
+            query = select(runs.c.claimed_at, runs.c.payload).where(runs.c.state == "succeeded")
+            starts = [(at, json.loads(payload)["tokens"]) for at, payload in await connection.execute(query)]
+    assert len(starts) == len(costs), f"seed {seed}"
+    window = timedelta(seconds=budget_app.PERIOD)
+    peak = max(sum(cost for at, cost in starts if began <= at < began + window) for began, _ in starts)
+    assert peak <= budget_app.BUDGET, f"seed {seed}"
