@@ -5,6 +5,8 @@
 - Throughput: one process drains empty runs with no limit, with a global limit that is
   never reached, and with 10,000 keys that each allow one run at a time. Rates are from
   the first start to the last end on the database's clock.
+- Costs: the time to drain runs whose costs all differ, relative to runs with equal
+  costs. The budget is never reached.
 - Accuracy: the peak number of starts in any second, on the database's clock, when four
   processes perform a backlog of a job with `Rate(1000, per=1)`.
 - Fairness: the latency of one tenant's runs while another tenant has 100,000 runs
@@ -18,7 +20,8 @@ import asyncio
 import os
 import sys
 from bisect import bisect_left
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from random import Random
 from statistics import median
 from typing import Any
 
@@ -44,6 +47,10 @@ async def globally_limited(n: int) -> None: ...
 
 @aj.job("bench:keys", queue="bench", limits=[aj.Concurrency(1, by="n")])
 async def keyed(n: int) -> None: ...
+
+
+@aj.job("bench:costs", queue="bench", limits=[aj.Rate(1_000_000_000, per=0.01, cost="n")])
+async def weighted(n: int) -> None: ...
 
 
 PER_SECOND = 1000
@@ -72,12 +79,38 @@ async def measure_drain(store: str, job: Any, count: int) -> float:
     runtime = aj.Runtime(store=store, jobs=[job], queues={"bench": CONCURRENCY})
     async with runtime.client():
         await dispatch(runtime, job, count)
+    return count / await drain(runtime)
+
+
+async def drain(runtime: aj.Runtime) -> float:
+    """Perform the waiting runs, and return the seconds from the first start to the last end."""
     async with runtime:
         await wait_until_drained(runtime)
         async with runtime.store.engine.connect() as connection:
             times = select(func.min(runs.c.attempted_at), func.max(runs.c.finished_at))
             started_at, ended_at = (await connection.execute(times)).one()
-    return float(count / (ended_at - started_at).total_seconds())
+    return float((ended_at - started_at).total_seconds())
+
+
+async def measure_costs(store: str, costs: Sequence[int]) -> float:
+    """Return the seconds that it takes to drain one run for each cost."""
+    runtime = aj.Runtime(store=store, jobs=[weighted], queues={"bench": CONCURRENCY})
+    async with runtime.client():
+        for low in range(0, len(costs), CHUNK):
+            await runtime.dispatch_many([weighted.envelope(cost) for cost in costs[low : low + CHUNK]])
+    return await drain(runtime)
+
+
+async def compare_costs(system: str, count: int, repeat: int) -> tuple[float, float]:
+    """Return the median drain times with equal costs and with different costs."""
+    workloads = [[count // 2] * count, Random(0).sample(range(count), count)]
+    seconds: list[list[float]] = [[], []]
+    for _ in range(repeat):
+        for costs, times in zip(workloads, seconds, strict=True):
+            async with new_store(system) as store:
+                assert store is not None
+                times.append(await measure_costs(store, costs))
+    return median(seconds[0]), median(seconds[1])
 
 
 async def dispatch(runtime: aj.Runtime, job: Any, count: int, **options: Any) -> None:
@@ -148,6 +181,11 @@ async def main(args: argparse.Namespace) -> None:
             f"{name} {rate:,.0f}/s ({rate / baseline:.0%})" for name, rate in zip(list(JOBS)[1:], others, strict=True)
         )
         print(f"{system}: no limit {baseline:,.0f}/s, {', '.join(summaries)}", flush=True)
+        equal, different = await compare_costs(system, args.runs, args.repeat)
+        print(
+            f"{system}: equal costs {args.runs / equal:,.0f}/s, different costs take {different / equal:.2f}x as long",
+            flush=True,
+        )
         async with new_store(system) as store:
             assert store is not None
             peak, average = await measure_start_rate(store)
