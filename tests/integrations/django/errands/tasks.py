@@ -92,3 +92,8 @@ def publish(page: int, is_slow: bool = False) -> None:
     if is_slow:
         has_snoozed.set()
         raise aj.Snooze(3600)
+
+
+@task
+@job_options(limits=aj.Rate(100, per=86400, cost="tokens", by="tenant", key="tokens"))
+def summarize(text: str, tokens: int = 60) -> None: ...
