@@ -12,7 +12,7 @@ from actorjobs._admin.context import AdminContext
 from actorjobs._admin.filters import check_string
 from actorjobs._admin.runs import Runs
 from actorjobs._engine.dispatch import prepare_envelope
-from actorjobs._jobs.declare.schedule import Schedule, schedule_meta
+from actorjobs._jobs.declare.schedule import Schedule, stamp_envelope
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._store.reports import ScheduleInfo
@@ -59,7 +59,8 @@ class Schedules:
 
         The schedule persists until it is deleted, and any worker can dispatch its runs.
         A replaced schedule keeps its next tick unless its timing has changed, in which
-        case the next tick is computed from now.
+        case the next tick is computed from now. The same applies to an ended schedule
+        whose `end_at` has changed.
 
         Args:
             schedule: The schedule to store.
@@ -127,6 +128,8 @@ class Schedules:
     async def pause(self, name: str, *, reason: str | None = None) -> ScheduleInfo:
         """Stop dispatching runs for a schedule until it is resumed.
 
+        Ticks that are already due but have no run yet count as missed.
+
         Args:
             name: The name of the schedule.
             reason: An explanation to record with the change.
@@ -142,7 +145,9 @@ class Schedules:
         name = check_string(name, "name")
         reason = check_string(reason, "reason")
         await self._guard.require_on("pause", await self._store.schedules.get(name), resource="schedule")
-        paused = await self._store.schedules.pause(name, reason)
+        paused, dropped = await self._store.schedules.pause(name, reason)
+        if dropped:
+            report_missed_ticks(self._services, {name: dropped}, {name: paused})
         await self._audit.record_done("pause", f"schedule {name}", reason=reason, tenant=paused.tenant)
         return paused
 
@@ -193,7 +198,8 @@ class Schedules:
     async def run_now(self, name: str) -> RunHandle[Any]:
         """Dispatch a schedule's job now, ignoring its timing and overlap policy.
 
-        This also works while the schedule is paused, and does not affect its next tick.
+        This also works while the schedule is paused or outside its start and end, and
+        does not affect its next tick.
 
         Args:
             name: The name of the schedule.
@@ -209,9 +215,10 @@ class Schedules:
         name = check_string(name, "name")
         envelope = await self._store.schedules.envelope(name)
         await self._guard.require_on("read", envelope, resource="schedule")
-        meta = {**envelope.meta, **schedule_meta(name, self._services.clock.now())}
+        schedule = await self._store.schedules.get(name)
+        envelope = stamp_envelope(envelope, name, self._services.clock.now(), schedule.tz)
         # Like a tick, this skips dispatch middleware.
-        accepted = await self._pipeline.accept(envelope.model_copy(update={"meta": meta}), middleware=())
+        accepted = await self._pipeline.accept(envelope, middleware=())
         await self._audit.record_done(
             "run now", f"schedule {name}, as run {accepted.run_id}", runs=1, tenant=envelope.tenant
         )

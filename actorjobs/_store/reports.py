@@ -13,6 +13,7 @@ from typing import Any
 from actorjobs._jobs.options.limits import Rule
 from actorjobs._model.lease import DEFAULT_LEASE
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, Run
+from actorjobs._model.timing import ScheduleState
 from actorjobs._store.records import RunSummary, WorkerMetadata
 
 
@@ -231,8 +232,10 @@ class ScheduleInfo:
         overlap: The policy for a tick that occurs while the previous run is unfinished.
             See `Schedule`.
         jitter: The maximum random delay per run, in seconds.
-        next_at: The time of the next tick, or `None` while the schedule is paused.
-        is_paused: Whether the schedule is paused.
+        start_at: The inclusive lower bound of the ticks, if any.
+        end_at: The exclusive upper bound of the ticks, if any.
+        next_at: The time of the next tick, or `None` unless the schedule is active.
+        state: Whether the schedule is active, paused, or ended.
         reason: The reason given for the pause, if any.
         is_declared: Whether an application declares the schedule in code. If so, only
             that application's workers dispatch its runs.
@@ -255,8 +258,10 @@ class ScheduleInfo:
     misfire: str = "one"
     overlap: str = "allow"
     jitter: float = 0.0
+    start_at: datetime | None = None
+    end_at: datetime | None = None
     next_at: datetime | None = None
-    is_paused: bool = False
+    state: ScheduleState = ScheduleState.ACTIVE
     reason: str | None = None
     is_declared: bool = False
     has_worker: bool = True

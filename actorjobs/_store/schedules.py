@@ -15,11 +15,11 @@ from sqlalchemy import Connection, case, delete, func, select
 
 from actorjobs._codec import decode, encode
 from actorjobs._codec.encryption import check_decrypted
-from actorjobs._jobs.declare.schedule import Schedule, envelope_for_tick
+from actorjobs._jobs.declare.schedule import Schedule, envelope_for_tick, is_tick_expired
 from actorjobs._jobs.partition_key import limit_key
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Accepted, Envelope, RunState
-from actorjobs._model.timing import TickPlan, Timing, due_ticks, plan
+from actorjobs._model.timing import ON_TIME, ScheduleState, TickPlan, Timing, due_ticks, plan
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
 from actorjobs._store.engine.dispatches import Dispatches
@@ -50,6 +50,7 @@ blocks other writers in the meantime.
 
 _ACTIVE: Final = tuple(state.value for state in RunState if state not in TERMINAL)
 _PER_RUN_FIELDS: Final = {"id", "added_by", "traceparent", "baggage", "parent"}
+_BOUNDS: Final = ("start_at", "end_at")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,7 +68,8 @@ class Declaration:
 
 def build_declaration(declared: Sequence[Schedule]) -> Declaration:
     texts = [
-        encode([schedule.name, asdict(schedule.timing)]) + schedule.envelope.model_dump_json(exclude=_PER_RUN_FIELDS)
+        encode([schedule.name, _dump_timing(schedule.timing)])
+        + schedule.envelope.model_dump_json(exclude=_PER_RUN_FIELDS)
         for schedule in declared
     ]
     digest = sha256("".join(sorted(texts)).encode()).hexdigest()[:16]
@@ -101,8 +103,9 @@ class ScheduleStore(Repository):
     async def put(self, schedule: Schedule) -> Mapping[str, int]:
         """Create or update a schedule that is not declared in code.
 
-        An existing schedule keeps its next tick unless its timing has changed. In that
-        case it restarts from now and drops its overdue ticks.
+        An existing schedule keeps its next tick unless its timing has changed, or it has
+        ended and gets a new `end_at`. In that case it restarts from now and drops its
+        overdue ticks.
 
         Returns:
             The number of dropped ticks by schedule name, if there are any.
@@ -168,13 +171,16 @@ class ScheduleStore(Repository):
                 ]
             values["previous_digests"] = " ".join(older[-MAX_PREVIOUS_DIGESTS:]) or None
             values["envelope"] = self._context.cipher.encrypt(definitions[name].envelope.job, name, values["envelope"])
-            if row is None or _timing_fields(row["timing"]) != _timing_fields(values["timing"]):
-                next_at = definitions[name].timing.next_after(now)
-                is_paused = row is not None and row["due_at"] is None
-                values.update(next_at=next_at, due_at=None if is_paused else next_at, last_error=None)
-                if row is not None and not is_paused and (count := _count_due_ticks(row, now)):
+            timing = definitions[name].timing
+            if row is None:
+                values |= _next_tick_values(timing, timing.next_after(now))
+            elif row["state"] != ScheduleState.PAUSED and _must_restart(row, timing, now):
+                values |= _next_tick_values(timing, timing.next_after(now))
+                if count := _count_due_ticks(row, now):
                     dropped[name] = count
                     values["missed"] = row["missed"] + count
+            elif row["state"] == ScheduleState.ACTIVE and timing.has_ended(row["next_at"]):
+                values |= _next_tick_values(timing, row["next_at"])
             if row is None:
                 new.append({"namespace": self._context.namespace, "name": name, **values})
             elif any(row[column] != value for column, value in values.items()):
@@ -204,19 +210,26 @@ class ScheduleStore(Repository):
         return _read_envelope(self._row(connection, name))
 
     @writes
-    def pause(self, connection: Connection, name: str, reason: str | None) -> ScheduleInfo:
-        """Stop a schedule from creating runs."""
-        self._row(connection, name, lock=True)
-        self._change(connection, name, due_at=None, reason=sanitize_text(reason))
-        return self._info(connection, name)
+    def pause(self, connection: Connection, name: str, reason: str | None) -> tuple[ScheduleInfo, int]:
+        """Stop a schedule from creating runs, and count its due ticks as missed.
+
+        Returns:
+            The paused schedule and the number of dropped ticks.
+        """
+        row = self._row(connection, name, lock=True)
+        dropped = _count_due_ticks(row, self._context.now(connection))
+        paused = {"state": ScheduleState.PAUSED.value, "due_at": None, "last_error": None}
+        self._change(connection, name, **paused, reason=sanitize_text(reason), missed=row["missed"] + dropped)
+        return self._info(connection, name), dropped
 
     @writes
     def resume(self, connection: Connection, name: str) -> ScheduleInfo:
         """Resume a paused schedule from now, skipping the ticks missed while paused."""
         row = self._row(connection, name, lock=True)
-        if row["due_at"] is None:
-            next_at = _parse_timing(row["timing"]).next_after(self._context.now(connection))
-            self._change(connection, name, next_at=next_at, due_at=next_at, reason=None)
+        if row["state"] == ScheduleState.PAUSED:
+            timing = _parse_timing(row["timing"])
+            next_at = timing.next_after(self._context.now(connection))
+            self._change(connection, name, **_next_tick_values(timing, next_at), reason=None)
         return self._info(connection, name)
 
     @writes
@@ -267,15 +280,17 @@ class ScheduleStore(Repository):
     def overdue(self, connection: Connection) -> Mapping[str, float]:
         """Return the number of seconds by which each late schedule is overdue.
 
-        A paused schedule is not late, nor is a tick that is held until the previous run
-        finishes.
+        A paused or ended schedule is not late, nor is a tick that is held until the
+        previous run finishes.
         """
         now = self._context.now(connection)
         # A failing schedule is postponed repeatedly, so only the tick's scheduled time
         # shows the delay.
         since = case((schedules.c.last_error.is_(None), schedules.c.due_at), else_=schedules.c.next_at)
-        query = select(schedules.c.name, since).where(self._in_namespace, schedules.c.due_at.is_not(None), since < now)
-        return {name: (now - at).total_seconds() for name, at in connection.execute(query)}
+        query = select(schedules.c.name, schedules.c.timing, since.label("since"))
+        is_active = schedules.c.state == ScheduleState.ACTIVE.value
+        late = connection.execute(query.where(self._in_namespace, is_active, since < now))
+        return {row.name: (now - row.since).total_seconds() for row in late if not _is_over(row.timing, now)}
 
     async def tick(
         self, names: Sequence[str], prepare: Callable[[Envelope], Envelope] = lambda run: run
@@ -301,7 +316,7 @@ class ScheduleStore(Repository):
     def _postpone(self, connection: Connection, name: str, message: str) -> TickResult:
         query = select(schedules).where(self._in_namespace, schedules.c.name == name)
         row = self._context.fetch_one(connection, query.with_for_update())
-        if row is None or row["due_at"] is None:  # It was deleted or paused after the tick rolled back.
+        if row is None or row["state"] != ScheduleState.ACTIVE:  # It has changed since the tick rolled back.
             return TickResult()
         self._change(connection, name, due_at=self._context.now(connection) + ERROR_DELAY, last_error=message)
         return TickResult(errors={} if row["last_error"] == message else {name: message})
@@ -366,17 +381,46 @@ class ScheduleStore(Repository):
         has_declared = any(row["is_declared"] for row in rows)
         active = load_active_metadata(connection, self._context.namespace) if has_declared else ()
         served = {name for metadata in active for name in metadata.schedules}
-        return [_row_to_info(row, has_worker=not row["is_declared"] or row["name"] in served) for row in rows]
+        now = self._context.now(connection)
+        return [_row_to_info(row, now, has_worker=not row["is_declared"] or row["name"] in served) for row in rows]
 
 
 def _definition_values(schedule: Schedule, digest: str | None) -> dict[str, Any]:
     """Return the column values that define a schedule."""
     return {
-        "timing": encode(asdict(schedule.timing), what="timing"),
+        "timing": encode(_dump_timing(schedule.timing), what="timing"),
         "envelope": schedule.envelope.model_dump_json(exclude=_PER_RUN_FIELDS),
         "is_declared": digest is not None,
         "schedules_digest": digest,
     }
+
+
+def _must_restart(row: Row, timing: Timing, now: datetime) -> bool:
+    """Return whether a new timing invalidates the stored next tick."""
+    try:
+        old = _parse_timing(row["timing"])
+    except Exception:  # The old timing is unreadable.
+        return True
+    if any(getattr(old, name) != getattr(timing, name) for name in ("cron", "tz", "every", "start_at")):
+        return True
+    # The end may have passed while no worker was running, so the stored state is not enough.
+    has_ended = row["state"] == ScheduleState.ENDED or old.has_ended(now)
+    return has_ended and old.end_at != timing.end_at
+
+
+def _next_tick_values(timing: Timing, next_at: datetime) -> dict[str, Any]:
+    """Return the column values that move a schedule to a tick, or end it if the tick is out of bounds."""
+    if timing.has_ended(next_at):
+        return {"state": ScheduleState.ENDED.value, "next_at": next_at, "due_at": None, "last_error": None}
+    return {"state": ScheduleState.ACTIVE.value, "next_at": next_at, "due_at": next_at, "last_error": None}
+
+
+def _is_over(timing: str, now: datetime) -> bool:
+    """Return whether the end is so long ago that no tick can create a run anymore."""
+    try:
+        return _parse_timing(timing).has_ended(now - ON_TIME)
+    except Exception:  # An unreadable timing is reported in `last_error`.
+        return False
 
 
 def _plan_schedule(row: Row, now: datetime, paused: Collection[str], *, is_active: bool) -> _PlannedSchedule:
@@ -389,9 +433,11 @@ def _plan_schedule(row: Row, now: datetime, paused: Collection[str], *, is_activ
     try:
         timing = _parse_timing(row["timing"])
         was_held = row["last_error"] is None and row["due_at"] > row["next_at"]
-        tick_plan = plan(timing, row["next_at"], now, is_active=is_active, was_held=was_held)
         envelope = _read_envelope(row)
-        if envelope.tenant is not None and limit_key("tenant", envelope.tenant) in paused:
+        is_expired = partial(is_tick_expired, name=row["name"], timing=timing, envelope=envelope, now=now)
+        tick_plan = plan(timing, row["next_at"], now, is_active=is_active, was_held=was_held, is_expired=is_expired)
+        is_tenant_paused = envelope.tenant is not None and limit_key("tenant", envelope.tenant) in paused
+        if is_tenant_paused and not _is_over(row["timing"], now):
             return _PlannedSchedule(row=row, last_error=f"Tenant {envelope.tenant} is paused.")
         new_runs = [envelope_for_tick(tick, row["name"], timing, envelope) for tick in tick_plan.runs]
     except Exception as error:
@@ -419,16 +465,13 @@ def _advance_values(
 ) -> dict[str, Any]:
     """Return a schedule's new column values."""
     results = [results_by_id[run.id] for run in planned.runs]
-    current = {name: planned.row[name] for name in ("next_at", "last_tick_at", "last_run", "missed")}
+    current = {name: planned.row[name] for name in ("state", "next_at", "last_tick_at", "last_run", "missed")}
     error = next((_format_error(result) for result in results if isinstance(result, Exception)), planned.last_error)
     if planned.plan is None or error is not None:
         return current | {"due_at": now + ERROR_DELAY, "last_error": error}
-    next_at = planned.plan.next_at
-    advanced: dict[str, Any] = {
-        "next_at": next_at,
-        "due_at": now + HOLD_INTERVAL if planned.plan.is_held else next_at,
-        "last_error": None,
-    }
+    advanced = _next_tick_values(_parse_timing(planned.row["timing"]), planned.plan.next_at)
+    if planned.plan.is_held:
+        advanced["due_at"] = now + HOLD_INTERVAL
     if results and isinstance(last := results[-1], Accepted):
         advanced |= {"last_tick_at": planned.plan.runs[-1], "last_run": last.run_id}
     return current | {"missed": current["missed"] + _count_missed(planned, results_by_id)} | advanced
@@ -438,9 +481,17 @@ def _format_error(error: Exception) -> str:
     return sanitize_text(f"{type(error).__name__}: {error}") or ""
 
 
+def _dump_timing(timing: Timing) -> dict[str, Any]:
+    """Return the stored form of a timing, which omits unset bounds."""
+    fields = {name: value for name, value in asdict(timing).items() if name not in _BOUNDS}
+    return fields | {name: bound.isoformat() for name in _BOUNDS if (bound := getattr(timing, name))}
+
+
 @lru_cache(maxsize=10_000)
 def _parse_timing(text: str) -> Timing:
-    return Timing(**decode(text))
+    fields = decode(text)
+    bounds = {name: datetime.fromisoformat(fields[name]) for name in _BOUNDS if name in fields}
+    return Timing(**fields | bounds)
 
 
 def _previous_digests(row: Row) -> Sequence[str]:
@@ -450,18 +501,12 @@ def _previous_digests(row: Row) -> Sequence[str]:
 
 def _count_due_ticks(row: Row, now: datetime) -> int:
     """Count the due ticks that have not created a run yet."""
+    if row["state"] != ScheduleState.ACTIVE:
+        return 0
     try:
-        return 0 if row["next_at"] > now else due_ticks(_parse_timing(row["timing"]), row["next_at"], now)[2]
+        return due_ticks(_parse_timing(row["timing"]), row["next_at"], now)[2]
     except Exception:  # The old timing is unreadable.
         return 0
-
-
-def _timing_fields(timing: str) -> list[Any] | None:
-    """Return the fields that determine tick times, or `None` if they are corrupt."""
-    try:
-        return [decode(timing)[name] for name in ("cron", "tz", "every")]
-    except (PayloadInvalid, LookupError, TypeError):
-        return None
 
 
 def _read_envelope(row: Row) -> Envelope:
@@ -488,7 +533,7 @@ def scheduled_job_name(envelope: str) -> str:
         return ""
 
 
-def _row_to_info(row: Row, *, has_worker: bool) -> ScheduleInfo:
+def _row_to_info(row: Row, now: datetime, *, has_worker: bool) -> ScheduleInfo:
     """Convert a row to a `ScheduleInfo`.
 
     A corrupt schedule creates no runs, and its `last_error` describes the corruption.
@@ -502,13 +547,16 @@ def _row_to_info(row: Row, *, has_worker: bool) -> ScheduleInfo:
         }
     except Exception as error:
         corruption.append(_format_error(error))
-    is_paused = row["due_at"] is None
+    # No worker records the end of a schedule that is paused or no longer declared.
+    state = ScheduleState.ENDED if _is_over(row["timing"], now) else ScheduleState(row["state"])
+    is_active = state is ScheduleState.ACTIVE
+    last_error = row["last_error"] if is_active else None
     return ScheduleInfo(
         **{name: row[name] for name in ("name", "reason", "last_tick_at", "last_run", "missed")},
         **definition,
-        last_error="; ".join(corruption) or row["last_error"],
-        next_at=None if is_paused else row["next_at"],
-        is_paused=is_paused,
+        last_error="; ".join(corruption) or last_error,
+        next_at=row["next_at"] if is_active else None,
+        state=state,
         is_declared=bool(row["is_declared"]),
         has_worker=has_worker,
     )

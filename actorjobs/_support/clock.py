@@ -22,6 +22,7 @@ Duration: TypeAlias = float | timedelta
 """A length of time, in seconds or as a `timedelta`."""
 
 MAX_DURATION: Final = 365 * 86400.0
+_YEARS: Final = range(1970, 9999)
 
 
 def seconds(value: object, name: str, *, low: float = 0, high: float = MAX_DURATION, positive: bool = False) -> float:
@@ -42,6 +43,28 @@ def seconds(value: object, name: str, *, low: float = 0, high: float = MAX_DURAT
             f"Expected {name} to be a number of seconds {bounds} {high:,.10g} (or a timedelta), got {describe(value)}."
         )
     return float(cast("float", number))
+
+
+def check_datetime(value: object, name: str) -> datetime:
+    """Validate an aware datetime.
+
+    Returns:
+        The same instant in UTC.
+
+    Raises:
+        InvalidOption: The value is not an aware datetime, or its year is out of range.
+    """
+    if not isinstance(value, datetime):
+        raise InvalidOption(f"{name} must be a datetime, got {describe(value)}.")
+    if value.utcoffset() is None:
+        raise InvalidOption(f"{name} must be timezone-aware. Use datetime.now(UTC) or datetime(..., tzinfo=UTC).")
+    try:
+        utc_time = value.astimezone(UTC)
+    except OverflowError:
+        utc_time = None
+    if utc_time is None or utc_time.year not in _YEARS:
+        raise InvalidOption(f"{name} must be in the years {_YEARS[0]} to {_YEARS[-1]}.")
+    return utc_time
 
 
 def is_between(number: object, low: float, high: float, *, above_low: bool = False) -> bool:

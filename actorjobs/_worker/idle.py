@@ -52,6 +52,7 @@ class IdleCheck:
         self._loop = asyncio.get_running_loop()
         self._is_dirty = False
         self._settled_at_recheck = 0
+        self._settled_at_wait = 0
         self._expects_io = expects_io
         self._stalled: set[RunningAttempt] = set()
         """The running attempts that have exceeded `IO_SECONDS`, which are not waited for again."""
@@ -121,6 +122,14 @@ class IdleCheck:
                 idle_iterations += 1
                 if stalled >= IO_SECONDS:
                     self._stalled = set(self._worker.executor.running.values())
+        self._stop_clock_after_attempts()
+
+    def _stop_clock_after_attempts(self) -> None:
+        """Make the clock pause for maintenance if a task may have been waiting for these attempts."""
+        settled = sum(pool.load.settled for pool in self._worker.pools)
+        if settled != self._settled_at_wait and self._worker.maintenance.is_waiting_for_run:
+            self._worker.services.clock.call_later(0, self.mark_dirty)
+        self._settled_at_wait = settled
 
     def _is_active(self) -> bool:
         worker = self._worker

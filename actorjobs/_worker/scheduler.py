@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 
 from actorjobs._engine.services import Services
 from actorjobs._model.run import Accepted, Envelope, Observation, RunState
-from actorjobs._store.reports import TickResult
+from actorjobs._store.reports import ScheduleInfo, TickResult
 from actorjobs._store.schedules import Declaration
 from actorjobs._support.sequences import batched
 from actorjobs._support.text import plural
@@ -50,8 +50,15 @@ class Scheduler:
         self._declaration = declaration
         self._declared_at = services.clock.monotonic()
         self._metrics = metrics
+        self._has_waiting_tick = False
         self.task = MaintenanceTask(
-            "schedules", TICK_INTERVAL, self.poll, on_demand=True, virtual_interval=0, stops_virtual_clock=True
+            "schedules",
+            TICK_INTERVAL,
+            self.poll,
+            on_demand=True,
+            virtual_interval=0,
+            stops_virtual_clock=True,
+            is_waiting_for_run=lambda: self._has_waiting_tick,
         )
 
     async def poll(self) -> bool | float | None:
@@ -73,6 +80,7 @@ class Scheduler:
             for result in await self._tick(group):
                 made_progress |= bool(result.runs or result.missed)
                 self._publish(result, time.perf_counter() - started_at)
+        self._has_waiting_tick = bool(names) and not made_progress
         return made_progress or due.next_due
 
     async def _tick(self, names: Sequence[str]) -> Sequence[TickResult]:
@@ -110,18 +118,20 @@ class Scheduler:
             logger.error("Schedule %s failed to dispatch its run, will retry: %s", name, error)
 
 
-def report_missed_ticks(services: Services, missed: Mapping[str, int], templates: Mapping[str, Envelope]) -> None:
+def report_missed_ticks(
+    services: Services, missed: Mapping[str, int], sources: Mapping[str, Envelope | ScheduleInfo]
+) -> None:
     """Log the number of missed runs for each schedule, and report it to the observers."""
     for name, count in missed.items():
         logger.info("Schedule %s: skipped %s", name, plural(count, "missed run"))
-        envelope = templates[name]
+        source = sources[name]
         services.events.changed(
             Observation(
                 event="schedule_missed",
                 at=services.clock.now(),
-                job=envelope.job,
-                queue=envelope.queue,
-                tenant=envelope.tenant,
+                job=source.job,
+                queue=source.queue,
+                tenant=source.tenant,
                 detail={"schedule": name, "missed": count},
             )
         )

@@ -23,9 +23,12 @@ async def test_doctor_reports_only_overdue_schedules(every_url: str, make_runtim
         now = await runtime.store.now()
         past = now - timedelta(minutes=7)
         future = now + timedelta(hours=1)
-        for name, due_at in {"late": past, "held": future, "paused": None}.items():
+        for name, due_at in {"late": past, "held": future}.items():
             await runtime.schedules.put(aj.Schedule(name, job=report, every=3600))
             await write_schedule(store, name, next_at=past, due_at=due_at)
+        await runtime.schedules.put(aj.Schedule("paused", job=report, every=3600))
+        await write_schedule(store, "paused", next_at=past, due_at=past, last_error="its time zone is unknown")
+        await runtime.schedules.pause("paused")
         [finding] = [finding for finding in await runtime.diagnose() if finding.check == "schedules"]
         assert finding.level == "error"
         assert finding.message.startswith("late is overdue by ")
@@ -43,3 +46,18 @@ async def test_worker_reports_an_overdue_schedule_of_another_application(make_ru
         await write_schedule(runtime.store, "late", next_at=past, due_at=past)
     async with make_runtime(report, meter_provider=measured.provider):
         await measured.until(lambda: measured.total("actorjobs.schedule.overdue") >= 420)
+
+
+async def test_schedules_outside_their_bounds_are_healthy(make_runtime: MakeRuntime) -> None:
+    clock = aj.VirtualClock()
+    abandoned = aj.Schedule("abandoned", job=report, every=60, end_at=clock.now() + timedelta(hours=1))
+    upcoming = aj.Schedule("upcoming", job=report, every=60, start_at=clock.now() + timedelta(days=1))
+    async with make_runtime(report, clock=clock).client() as runtime:
+        await runtime.store.schedules.declare(build_declaration([abandoned]))
+        await runtime.schedules.put(upcoming)
+        await runtime.schedules.put(aj.Schedule("ended", job=report, every=60, end_at=clock.now()))
+        await clock.advance(hours=2)
+        [finding] = [finding for finding in await runtime.diagnose() if finding.check == "schedules"]
+        assert (finding.level, finding.message) == ("ok", "3 schedules (0 paused, 2 ended)")
+        assert await runtime.store.schedules.overdue() == {}
+        assert [source for source, _ in await runtime.store.jobs.list_future_runs()] == ["schedule upcoming"]

@@ -74,6 +74,28 @@ def test_list_shows_the_tenant_and_delete_protects_declared_schedules(shell: She
     assert cli.json("schedules", "list") == []
 
 
+ENDED_SCHEDULE = """
+from datetime import UTC, datetime
+
+async def store_schedule():
+    bounds = {"start_at": datetime(2020, 1, 1, tzinfo=UTC), "end_at": datetime(2020, 3, 1, tzinfo=UTC)}
+    async with runtime.client():
+        sale = aj.Schedule("sale", job=welcome, payload=Mail(email="ada"), every=14 * 86400, **bounds)
+        await runtime.schedules.put(sale)
+
+asyncio.run(store_schedule())
+"""
+
+
+def test_list_shows_bounds_and_state(shell: Shell, cli: Cli) -> None:
+    with (shell.directory / "shop.py").open("a", encoding="utf-8") as app:
+        app.write(ENDED_SCHEDULE)
+    words = set(cli("schedules", "list")[1].split())
+    assert {"1209600", "2020-01-01T00:00Z", "2020-03-01T00:00Z", "ended"} <= words
+    [listed] = cli.json("schedules", "list")
+    assert (listed["state"], listed["next_at"], listed["end_at"][:10]) == ("ended", None, "2020-03-01")
+
+
 @pytest.mark.long
 def test_generated_schedule_can_be_registered(shell: Shell, cli: Cli) -> None:
     created = cli.json("make", "schedule", "reports:generate", "--cron", "*/5 * * * *", "--tz", "Europe/Berlin")

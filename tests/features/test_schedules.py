@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import BaseModel
@@ -14,6 +15,7 @@ import actorjobs as aj
 from tests.conftest import MakeRuntime
 
 NEW_YEAR = datetime(2027, 1, 1, tzinfo=UTC)
+HOUR = timedelta(hours=1)
 
 
 class Report(BaseModel):
@@ -225,3 +227,77 @@ async def test_tenant_cannot_replace_schedule_of_another_tenant(sqlite_url: str)
         with aj.tenant("globex"), pytest.raises(aj.InvalidOption, match="Choose another name, such as digest:globex"):
             await runtime.schedules.put(digest())
         assert (await runtime.schedules.get("digest")).tenant == "acme"
+
+
+@pytest.mark.parametrize("timing", [{"every": 3600}, {"cron": "0 * * * *", "tz": "Europe/Berlin"}])
+async def test_start_is_inclusive_and_end_is_exclusive(make_runtime: MakeRuntime, timing: dict[str, Any]) -> None:
+    clock = aj.VirtualClock(NEW_YEAR)
+    recorder = Recorder(clock)
+    start = (NEW_YEAR + 2 * HOUR).astimezone(ZoneInfo("Europe/Berlin"))
+    job = recorder.job.options(delay=2 * HOUR)  # The bounds apply to the tick, not to the start of its run.
+    schedule = aj.Schedule("sale", job=job, payload=Report(), start_at=start, end_at=start + 2 * HOUR, **timing)
+    for _ in range(2):  # A restart does not revive the schedule.
+        async with make_runtime(recorder.job, clock=clock, schedules=[schedule]) as runtime:
+            await clock.advance(hours=8)
+            info = await runtime.schedules.get("sale")
+            assert (info.state, info.next_at, info.missed) == (aj.admin.ScheduleState.ENDED, None, 0)
+    assert recorder.ticks == [start, start + HOUR]
+
+
+@pytest.mark.parametrize("jitter", [0, 5])
+async def test_expiry_counts_from_the_tick(make_runtime: MakeRuntime, jitter: float) -> None:
+    clock = aj.VirtualClock(NEW_YEAR)
+    job = Recorder(clock).job
+    envelope = job.envelope(Report(), expires_in=HOUR)
+    async with make_runtime(job, clock=clock).client() as client:
+        await client.schedules.put(aj.Schedule("hourly", job=envelope, every=HOUR, misfire="all", jitter=jitter))
+        await client.queues.pause(envelope.queue)
+    await clock.advance(hours=3.5)
+    async with make_runtime(job, clock=clock) as runtime:
+        await clock.settle()
+        [run] = (await runtime.runs.list()).runs
+        assert run.expires_at is not None
+        assert 0 <= (run.expires_at - (NEW_YEAR + 4 * HOUR)).total_seconds() <= jitter
+        assert (await runtime.schedules.get("hourly")).missed == 2
+
+
+@aj.job("test:slow-at-one")
+async def slow_at_one(ctx: aj.DurableContext) -> None:
+    if datetime.fromisoformat(ctx.meta["tick"]).hour == 1:
+        await ctx.sleep("slow supplier", 1.5 * HOUR)
+
+
+async def test_a_virtual_clock_keeps_ticking_after_a_tick_has_waited(make_runtime: MakeRuntime) -> None:
+    clock = aj.VirtualClock(NEW_YEAR)
+    schedule = aj.Schedule("hourly", job=slow_at_one, every=HOUR, overlap="queue")
+    async with make_runtime(slow_at_one, clock=clock, schedules=[schedule]) as runtime:
+        await clock.advance(hours=5.5)
+        runs = (await runtime.runs.list()).runs
+    assert sorted(datetime.fromisoformat(run.meta["tick"]).hour for run in runs) == [1, 2, 3, 4, 5]
+
+
+async def test_pause_counts_waiting_ticks_as_missed(make_runtime: MakeRuntime) -> None:
+    clock = aj.VirtualClock(NEW_YEAR + 0.9 * HOUR)
+    seen: list[aj.types.Observation] = []
+    schedule = aj.Schedule("often", job=slow_at_one.options(tenant="acme"), every=600, overlap="queue", misfire="all")
+    async with make_runtime(slow_at_one, clock=clock, schedules=[schedule], observers=[seen.append]) as runtime:
+        await clock.advance(minutes=50)
+        for _ in range(2):
+            assert (await runtime.schedules.pause("often")).missed == 4
+        await clock.settle()
+    missed = [(item.tenant, item.detail) for item in seen if item.event == "schedule_missed"]
+    assert missed == [("acme", {"schedule": "often", "missed": 4})]
+
+
+async def test_run_now_takes_the_unique_period_of_the_local_day(make_runtime: MakeRuntime) -> None:
+    zone = ZoneInfo("America/Los_Angeles")
+    evening = datetime(2030, 1, 7, 20, tzinfo=zone).astimezone(UTC)
+    clock = aj.VirtualClock(evening - HOUR)
+    recorder = Recorder(clock)
+    job = recorder.job.options(unique=aj.Unique(period=86400))
+    schedule = aj.Schedule("daily", job=job, payload=Report(), cron="0 20 * * *", tz=zone.key)
+    async with make_runtime(recorder.job, clock=clock, schedules=[schedule]) as runtime:
+        await clock.advance(hours=2)
+        await runtime.schedules.run_now("daily")
+        await clock.advance(hours=24)
+    assert recorder.ticks == [evening, evening + 24 * HOUR]

@@ -135,9 +135,13 @@ class Clients:
     async def _schedule(self, request: Request, item: Any) -> None:
         """Create a schedule that ticks at the next even minute, and a minute later."""
         now = self._cluster.clock.now()
-        first = now + timedelta(minutes=2 - now.minute % 2)
-        cron = f"{first.minute},{first.minute + 1} {first.hour} {first.day} {first.month} *"
+        first = now.replace(second=0, microsecond=0) + timedelta(minutes=2 - now.minute % 2)
+        timing: dict[str, Any] = {"cron": f"{first.minute},{first.minute + 1} {first.hour} {first.day} {first.month} *"}
+        if request.number % 3 != 1:
+            request.bounds = (first, first + timedelta(minutes=2))
+            timing = {"every": 60} if request.number % 3 else {"cron": "* * * * *"}
+            timing |= {"start_at": request.bounds[0], "end_at": request.bounds[1]}
         job = self._cluster.releases[0].job("scheduled").options(tenant=request.tenant)
         overlap = ("allow", "queue")[request.number % 2]
-        schedule = aj.Schedule(request.schedule_name, job=job, payload=item, cron=cron, misfire="all", overlap=overlap)
+        schedule = aj.Schedule(request.schedule_name, job=job, payload=item, misfire="all", overlap=overlap, **timing)
         await self._cluster.client.schedules.put(schedule)

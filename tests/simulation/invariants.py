@@ -7,6 +7,7 @@ with it.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from datetime import datetime
 from itertools import combinations
 
 import actorjobs as aj
@@ -31,7 +32,7 @@ from tests.simulation.ledger import Call, Ledger, Request, Violation
 INVARIANTS = (
     *("progress", "delivery", "idempotency", "durability", "payload", "tenant", "transactions", "streams"),
     *("uniqueness", "freshness", "order", "concurrency", "rate", "pause"),
-    *("delay", "sleep", "expiry", "deadline", "dependencies"),
+    *("delay", "sleep", "expiry", "deadline", "bounds", "dependencies"),
     *("cancellation", "compensation", "restart", "retries", "failure", "policy", "advice", "privacy", "errors"),
 )
 TOLERANCE = 0.01
@@ -132,6 +133,15 @@ def check_dispatch(ledger: Ledger, request: Request, run_id: str) -> None:
         is_waiting = not other.asked and all(call.run_id != other.run_id for call in ledger.calls)
         holds = other.run_id in (None, run_id) or not is_waiting
         expect(ledger, holds, "uniqueness", request, f"duplicates request {other.number}")
+
+
+def check_tick(ledger: Ledger, request: Request, run: aj.types.Run) -> None:
+    """Check that a run of a schedule belongs to a tick within the schedule's bounds."""
+    is_manual = run.idempotency_key is None
+    if request.bounds is not None and not is_manual:
+        start, end = request.bounds
+        tick = datetime.fromisoformat(run.meta["tick"])
+        expect(ledger, start <= tick < end, "bounds", request, f"has a run for {tick}")
 
 
 def needs_payload(run: aj.types.Run) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Literal, NamedTuple
 
 from tests.simulation.features import UNIQUE
@@ -39,6 +40,8 @@ class Request:
     run_id: str | None = None
     """The run that the dispatch returned, which duplicates share."""
     batch_id: str | None = None
+    bounds: tuple[datetime, datetime] | None = None
+    """The start and end of its schedule."""
     asked: set[str] = field(default_factory=set)
     """The verbs that were applied to any of its runs."""
     withdrawn: set[str] = field(default_factory=set)

@@ -26,6 +26,7 @@ SCENARIOS = {
     "delayed retry": "outage 1; dispatch plain 1 0 80; advance 120; explain 1",
     "crashed refund": "dispatch saga 1; release add_step; restart 1; crash refund; cancel 1",
     "failure callback": "enable all_callbacks; outage 1; dispatch plain 1; advance 40; retry 1; kill 1; advance 40",
+    "bounded schedules": "dispatch scheduled 2; dispatch scheduled 3; advance 120; schedule 2 run_now; advance 120",
     "key of two tenants": "dispatch plain 1 0; dispatch plain 2 1",
     "key of two jobs": "dispatch plain 1; dispatch parameters 2",
     "step of two jobs": "dispatch saga 1; dispatch order 2",

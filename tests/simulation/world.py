@@ -11,7 +11,15 @@ from tests.simulation.clients import Clients
 from tests.simulation.cluster import Cluster
 from tests.simulation.databases import Database, read_parts
 from tests.simulation.features import KINDS, RETENTION, TRANSACTIONAL
-from tests.simulation.invariants import check_outcome, check_reports, check_rows, check_stream, expect, lacks_input
+from tests.simulation.invariants import (
+    check_outcome,
+    check_reports,
+    check_rows,
+    check_stream,
+    check_tick,
+    expect,
+    lacks_input,
+)
 from tests.simulation.ledger import Ledger, Violation
 from tests.simulation.operators import Operator
 from tests.simulation.scenarios import Event, Scenario, format_scenario
@@ -125,11 +133,16 @@ class World:
                     request,
                     " ".join((await api.runs.explain(run.id)).reasons),
                 )
+            check_tick(ledger, request, run)
             if "all_callbacks" in self._cluster.settings:
                 check_reports(ledger, request, run.id, await api.runs.history(run.id))
             if request.kind == "streamed" and run.state == "succeeded":
                 check_stream(ledger, request, run, [entry async for entry in api.runs.read_stream(run.id, after=0)])
         for request in ledger.requests.values():
+            if request.bounds is not None:
+                with suppress(aj.errors.UnknownSchedule):
+                    if (await api.schedules.get(request.schedule_name)).missed:  # A tick was late at the end.
+                        request.withdrawn.add("schedule")
             check_outcome(ledger, request)
             if request.kind in TRANSACTIONAL:
                 check_rows(ledger, request, await read_parts(self._cluster.database, request.number))

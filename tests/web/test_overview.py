@@ -58,6 +58,17 @@ async def test_stopped_worker_is_one_issue(tmp_path: Path, has_survivor: bool) -
         assert list_issues(await render(runtime)) == ["No worker is consuming queue orders", "Queue slow is paused"]
 
 
+async def test_ended_schedule_is_listed_but_is_not_an_issue(tmp_path: Path) -> None:
+    async with aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", jobs=[slow]).client() as runtime:
+        await runtime.schedules.put(aj.Schedule("sale", job=slow, every=60, end_at=datetime(2020, 1, 1, tzinfo=UTC)))
+        await runtime.schedules.pause("sale")
+        assert list_issues(await render(runtime)) == ["No active workers"]
+        page = await render(runtime, "/schedules")
+        assert "<span>ended</span>" in page
+        assert 'until <time datetime="2020-01-01T00:00:00+00:00"' in page
+        assert "Resume" not in page
+
+
 async def test_error_of_several_workers_is_one_issue(tmp_path: Path) -> None:
     errors = {"broker consume": "Too many connections", "broker publish": "Too many connections", "retention": "Denied"}
     async with aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", clock=VirtualClock()).client() as runtime:

@@ -535,7 +535,7 @@ async def test_schedules_are_paused_and_run(shop: Shop) -> None:
     await shop.runtime.schedules.put(daily)
     assert "orders:daily" in await shop.text("/schedules")
     await shop.post("/schedules/orders:daily/pause", reason="holidays")
-    assert (await shop.runtime.schedules.get("orders:daily")).is_paused
+    assert (await shop.runtime.schedules.get("orders:daily")).state == "paused"
     await shop.post("/schedules/orders:daily/resume")
     run = (await shop.post("/schedules/orders:daily/run")).headers["location"].rpartition("/")[2]
     assert (await shop.runtime.runs.wait(run, 60)).result["total"] == 8

@@ -34,6 +34,7 @@ from actorjobs._engine.services import Services
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lease import LeaseTiming, LockState
 from actorjobs._model.run import Observation, Run, RunFilter, RunState
+from actorjobs._model.timing import ScheduleState
 from actorjobs._store.records import QueueInfo, WorkerMetadata
 from actorjobs._store.reports import WorkerInfo, active_metadata
 from actorjobs._store.retention import Periods
@@ -422,7 +423,8 @@ async def _check_schedules(store: Store) -> AsyncIterator[Finding]:
     schedules = await store.schedules.list()
     if not schedules:
         return
-    paused = sum(schedule.is_paused for schedule in schedules)
+    paused = sum(schedule.state is ScheduleState.PAUSED for schedule in schedules)
+    ended = sum(schedule.state is ScheduleState.ENDED for schedule in schedules)
     failing = [schedule for schedule in schedules if schedule.last_error is not None]
     delays = await store.schedules.overdue()
     overdue = [
@@ -431,7 +433,7 @@ async def _check_schedules(store: Store) -> AsyncIterator[Finding]:
         if schedule.last_error is None and delays.get(schedule.name, 0) > LATE_SECONDS
     ]
     if not overdue:
-        yield Finding("schedules", "ok", f"{plural(len(schedules), 'schedule')} ({paused} paused)")
+        yield Finding("schedules", "ok", f"{plural(len(schedules), 'schedule')} ({paused} paused, {ended} ended)")
     has_active_worker = await _has_active_worker(store)
     served = {schedule.name for schedule in schedules if has_active_worker and schedule.has_worker}
     for name in sorted(overdue, key=lambda name: -delays[name])[:MAX_SHOWN]:
@@ -444,7 +446,8 @@ async def _check_schedules(store: Store) -> AsyncIterator[Finding]:
         advice = "The dispatch is retried every 10 seconds. Fix or pause the schedule."
         message = f"{schedule.name} cannot dispatch its run: {schedule.last_error}"
         yield AlertFinding("schedules", "error", message, advice)
-    undeclared = [schedule.name for schedule in schedules if not (schedule.has_worker or schedule.is_paused)]
+    active = [schedule for schedule in schedules if schedule.state is ScheduleState.ACTIVE]
+    undeclared = [schedule.name for schedule in active if not schedule.has_worker]
     if undeclared:
         more = f" and {len(undeclared) - MAX_SHOWN} more" if len(undeclared) > MAX_SHOWN else ""
         message = f"not declared by any active worker: {', '.join(undeclared[:MAX_SHOWN])}{more}"

@@ -12,6 +12,7 @@ from actorjobs._admin.filters import parse_time
 from actorjobs._cli.connection import JsonOption, with_client
 from actorjobs._cli.output import print_json, print_line, print_list, print_result
 from actorjobs._model.cron import Cron, load_zone
+from actorjobs._model.timing import ScheduleState
 from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.reports import ScheduleInfo
 
@@ -115,11 +116,19 @@ def _format_row(schedule: ScheduleInfo) -> Sequence[object]:
 
 def _format_recurrence(schedule: ScheduleInfo) -> str:
     if schedule.every is not None:
-        return f"every {schedule.every:g} s"
-    return "unknown" if schedule.cron is None else f"{schedule.cron} {schedule.tz}"
+        text = f"every {schedule.every:.10g} s"
+    else:
+        text = "unknown" if schedule.cron is None else f"{schedule.cron} {schedule.tz}"
+    if schedule.start_at is not None:
+        text += f" from {schedule.start_at:%Y-%m-%dT%H:%MZ}"
+    if schedule.end_at is not None:
+        text += f" until {schedule.end_at:%Y-%m-%dT%H:%MZ}"
+    return text
 
 
 def _format_status(schedule: ScheduleInfo) -> str:
-    if schedule.is_paused:
+    if schedule.state is ScheduleState.ENDED:
+        return "ended"
+    if schedule.state is ScheduleState.PAUSED:
         return f"paused: {schedule.reason}" if schedule.reason else "paused"
     return schedule.last_error or ("" if schedule.has_worker else "not declared by any active worker")

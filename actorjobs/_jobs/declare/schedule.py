@@ -77,6 +77,8 @@ class Schedule:
         misfire: Misfire = ...,
         overlap: Overlap = ...,
         jitter: Duration = ...,
+        start_at: datetime | None = ...,
+        end_at: datetime | None = ...,
     ) -> None: ...
 
     @overload
@@ -92,6 +94,8 @@ class Schedule:
         misfire: Misfire = ...,
         overlap: Overlap = ...,
         jitter: Duration = ...,
+        start_at: datetime | None = ...,
+        end_at: datetime | None = ...,
     ) -> None: ...
 
     def __init__(
@@ -106,6 +110,8 @@ class Schedule:
         misfire: Misfire = "one",
         overlap: Overlap = "allow",
         jitter: Duration = 0.0,
+        start_at: datetime | None = None,
+        end_at: datetime | None = None,
     ) -> None:
         """Create a schedule. Pass exactly one of `cron` and `every`.
 
@@ -119,8 +125,8 @@ class Schedule:
             cron: A five-field cron expression, or a macro such as `"@daily"`. Daylight
                 saving time is handled as in Debian's cron.
             every: The interval, in seconds or as a `timedelta`, from 1 second to 365
-                days. Intervals are aligned to the Unix epoch, so `every=3600` runs on
-                the hour.
+                days. Intervals are aligned to `start_at`, or else to the Unix epoch, so
+                that `every=3600` runs on the hour.
             tz: The IANA time zone in which `cron` is evaluated.
             misfire: The policy for ticks that are more than a minute late. `"one"`
                 creates a single run for all of them, `"all"` creates one run per tick
@@ -130,6 +136,11 @@ class Schedule:
                 for the previous run, and `"cancel_running"` cancels the previous run.
             jitter: The maximum pseudorandom delay added to each run, in seconds or as a
                 `timedelta`, up to one day.
+            start_at: The inclusive lower bound of the ticks, as an aware datetime. A
+                start in the past causes no catch-up.
+            end_at: The exclusive upper bound of the ticks, as an aware datetime that is
+                later than `start_at`. It may be in the past. After the end, a tick that
+                is more than a minute late is missed, regardless of `misfire`.
 
         Raises:
             InvalidOption: An argument is invalid, or the job sets `idempotency_key`,
@@ -137,7 +148,16 @@ class Schedule:
             PayloadInvalid: The payload does not match the job.
         """
         self.name = check_schedule_name(name)
-        self.timing = Timing(cron=cron, every=every, tz=tz, misfire=misfire, overlap=overlap, jitter=jitter)
+        self.timing = Timing(
+            cron=cron,
+            every=every,
+            tz=tz,
+            misfire=misfire,
+            overlap=overlap,
+            jitter=jitter,
+            start_at=start_at,
+            end_at=end_at,
+        )
         self.envelope = _build_envelope(job, payload).model_copy(update=_CLEARED_FIELDS)
         if self.envelope.idempotency_key is not None or self.envelope.run_at is not None:
             raise InvalidOption(
@@ -168,27 +188,45 @@ def _build_envelope(job: Any, payload: Any) -> Envelope:
 
 def envelope_for_tick(tick: datetime, name: str, timing: Timing, envelope: Envelope) -> Envelope:
     """Build the envelope for one tick of a schedule, with a new trace."""
-    # The idempotency key is the same on every host, so a tick never creates two runs.
-    key = f"{name}@{tick.isoformat()}"
-    delay = envelope.delay or 0.0
-    if timing.jitter:
-        delay += timing.jitter * int.from_bytes(sha256(key.encode()).digest()[:4]) / 2**32
+    run_at = _compute_run_at(tick, name, timing, envelope)
+    # Without `run_at`, `expires_in` would count from the creation of the run.
+    needs_run_at = run_at > tick or envelope.expires_in is not None
     changes = {
         "id": new_id(),
         "traceparent": new_traceparent(),
-        "idempotency_key": key,
+        "idempotency_key": _format_key(name, tick),
         "on_failed_key": "return",
-        "meta": {**envelope.meta, **schedule_meta(name, tick)},
         "delay": None,
-        "run_at": tick + timedelta(seconds=delay) if delay else None,
+        "run_at": run_at if needs_run_at else None,
     }
+    return stamp_envelope(envelope, name, tick, timing.tz).model_copy(update=changes)
+
+
+def stamp_envelope(envelope: Envelope, name: str, at: datetime, tz: str) -> Envelope:
+    """Add the schedule's name and the time of a tick or a manual run to an envelope."""
+    changes = {"meta": {**envelope.meta, "schedule": name, "tick": at.isoformat()}}
     if envelope.unique is not None:
         # The uniqueness period follows the tick's local wall-clock time, regardless of when the run is created.
-        wall_clock = tick.astimezone(ZoneInfo(timing.tz)).replace(tzinfo=UTC)
+        wall_clock = at.astimezone(ZoneInfo(tz)).replace(tzinfo=UTC)
         changes["unique"] = {**envelope.unique, "at": wall_clock.timestamp()}
     return envelope.model_copy(update=changes)
 
 
-def schedule_meta(name: str, tick: datetime) -> dict[str, str]:
-    """Return the `ctx.meta` entries that identify a run's schedule and tick."""
-    return {"schedule": name, "tick": tick.isoformat()}
+def is_tick_expired(tick: datetime, name: str, timing: Timing, envelope: Envelope, now: datetime) -> bool:
+    """Return whether a tick's run would already have expired if it were created now."""
+    if envelope.expires_in is None:
+        return False
+    return _compute_run_at(tick, name, timing, envelope) + timedelta(seconds=envelope.expires_in) <= now
+
+
+def _compute_run_at(tick: datetime, name: str, timing: Timing, envelope: Envelope) -> datetime:
+    """Return the time at which a tick's run is due, including its delay and jitter."""
+    delay = envelope.delay or 0.0
+    if timing.jitter:
+        delay += timing.jitter * int.from_bytes(sha256(_format_key(name, tick).encode()).digest()[:4]) / 2**32
+    return tick + timedelta(seconds=delay)
+
+
+def _format_key(name: str, tick: datetime) -> str:
+    """Return an idempotency key that is the same on every host, so a tick never creates two runs."""
+    return f"{name}@{tick.isoformat()}"

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import partial
 from inspect import isfunction
 from typing import Annotated, Any, Final, Literal, Protocol, TypeAlias, TypedDict, cast, get_type_hints
@@ -24,7 +24,7 @@ from actorjobs._model.retry import MAX_ATTEMPTS, Retry
 from actorjobs._model.run import After, is_run_id
 from actorjobs._model.tracestate import Relation
 from actorjobs._model.transaction import Transaction, check_transaction
-from actorjobs._support.clock import Duration, seconds
+from actorjobs._support.clock import Duration, check_datetime, seconds
 from actorjobs._support.text import did_you_mean
 from actorjobs._support.validation import Tenant, check_choice, check_integer, normalize_name, normalize_tenant
 from actorjobs.errors import InvalidOption, describe
@@ -38,7 +38,6 @@ _JOB_NAME = re.compile(r"[a-z0-9][a-z0-9._:-]{0,127}")
 _QUEUE_NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,99}")
 _UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
 _TEN_YEARS: Final = 10 * 365 * 86400.0
-_YEARS: Final = range(1970, 9999)
 _MAX_TAGS: Final = 20
 _MAX_DEPENDENCIES: Final = 1000
 
@@ -143,20 +142,6 @@ def _check_tags(value: object, name: str) -> tuple[str, ...]:
     if len(tags) > _MAX_TAGS:
         raise InvalidOption(f"A run can have at most {_MAX_TAGS} tags, got {len(tags)}.")
     return tags
-
-
-def _check_run_at(value: object, name: str) -> datetime:
-    if not isinstance(value, datetime):
-        raise InvalidOption(f"{name} must be a datetime, got {describe(value)}.")
-    if value.utcoffset() is None:
-        raise InvalidOption(f"{name} must be timezone-aware. Use datetime.now(UTC) or datetime(..., tzinfo=UTC).")
-    try:
-        utc_time = value.astimezone(UTC)
-    except OverflowError:
-        utc_time = None
-    if utc_time is None or utc_time.year not in _YEARS:
-        raise InvalidOption(f"{name} must be in the years {_YEARS[0]} to {_YEARS[-1]}.")
-    return utc_time
 
 
 def _check_meta(value: object, name: str) -> dict[str, Any]:
@@ -391,7 +376,7 @@ class EnvelopeOptions(_SharedOptions, total=False):
 
     delay: Annotated[Duration | None, seconds]
     """The delay before the run is due, up to 365 days. Conflicts with `run_at`."""
-    run_at: Annotated[datetime | None, _check_run_at]
+    run_at: Annotated[datetime | None, check_datetime]
     """The timezone-aware time at which the run is due. A past time means now."""
     after: Annotated[HasId | str | Iterable[HasId | str] | None, _check_after]
     """Up to 1,000 runs or batches that must succeed before this run starts.

@@ -563,6 +563,7 @@ schedules = Table(
     Column("last_run", Uuid),
     Column("missed", Integer, nullable=False, server_default="0"),
     Column("last_error", LongText),
+    Column("state", ShortText(16), nullable=False, server_default="active"),
     Index("actorjobs_schedules_due", "namespace", "due_at"),
 )
 """Schedules and their next ticks.
@@ -571,9 +572,9 @@ A schedules digest covers all schedules that an application declares. `schedules
 identifies the declaration that last defined the row, and `previous_digests` lists the
 earlier declarations.
 
-`next_at` is the scheduled time of the next tick. `due_at` is when a worker must process
-the row. It is later than `next_at` if the tick is deferred, and NULL while the schedule
-is paused.
+`state` is a `ScheduleState`. In an active schedule, `next_at` is the scheduled time of
+the next tick, and `due_at` is when a worker must process the row, which is later if the
+tick is deferred. In any other state, `next_at` is unused and `due_at` is NULL.
 """
 
 OUTCOME_COLUMNS = ("succeeded", "failed", "dead_lettered")

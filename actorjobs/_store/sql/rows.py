@@ -38,6 +38,7 @@ from actorjobs._model.run import (
     RunState,
     parse_trace_id,
 )
+from actorjobs._model.timing import ScheduleState
 from actorjobs._store.records import RunSummary, WorkerMetadata
 from actorjobs._store.schema.columns import (
     EARLIEST,
@@ -108,6 +109,7 @@ _ENUM_COLUMNS: Mapping[tuple[str, str], tuple[Iterable[str], str]] = {
     ("actorjobs_messages", "state"): (MessageState, MessageState.REJECTED),
     ("actorjobs_events", "state"): (RunState, RunState.DEAD_LETTERED),
     ("actorjobs_batches", "state"): (BatchState, BatchState.FAILED),
+    ("actorjobs_schedules", "state"): (ScheduleState, ScheduleState.ACTIVE),
 }
 """The valid values of each enum column, and the fallback for any other value."""
 

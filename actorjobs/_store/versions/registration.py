@@ -12,6 +12,7 @@ from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.versions.parameters import StoredArguments, merge_defaults
 from actorjobs._jobs.versions.payloads import needs_upcast
 from actorjobs._model.run import RAW_VERSION, Envelope, RunState
+from actorjobs._model.timing import ScheduleState
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
@@ -114,10 +115,12 @@ class JobStore(Repository):
         """Return the envelopes that schedules and batches have yet to dispatch, with their sources.
 
         Schedules that the code declares are omitted, because a release replaces them.
+        So are schedules that have ended.
         """
         context = self._context
         is_stored = schedules.c.namespace == context.namespace, ~schedules.c.is_declared
-        rows = context.fetch_all(connection, select(*schedules.c["name", "envelope"]).where(*is_stored))
+        has_ended = schedules.c.state == ScheduleState.ENDED.value
+        rows = context.fetch_all(connection, select(*schedules.c["name", "envelope"]).where(*is_stored, ~has_ended))
         lists = [(f"schedule {row['name']}", f"[{row['envelope']}]") for row in rows]
         is_unfinished = batches.c.namespace == context.namespace, IS_UNFINISHED_BATCH
         rows = context.fetch_all(connection, select(*batches.c["id", *CALLBACK_COLUMNS]).where(*is_unfinished))

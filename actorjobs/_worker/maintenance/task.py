@@ -47,6 +47,11 @@ class MaintenanceTask:
 
     The clock then pauses at that time as it advances, so that the task can run.
     """
+    is_waiting_for_run: Callable[[], bool] = lambda: False
+    """Whether the task has work that can proceed once a run finishes.
+
+    If so, a virtual clock pauses after each attempt, so that the task can run.
+    """
 
 
 class Maintenance:
@@ -84,6 +89,11 @@ class Maintenance:
     def is_busy(self) -> bool:
         """Whether a task is running on its timer."""
         return any(periodic.is_calling for periodic in self.periodics.values())
+
+    @property
+    def is_waiting_for_run(self) -> bool:
+        """Whether any task has work that can proceed once a run finishes."""
+        return any(task.is_waiting_for_run() for task in self._tasks)
 
     @property
     def errors(self) -> dict[str, str]:

@@ -13,6 +13,7 @@ from starlette.responses import Response
 from actorjobs._admin.diagnostics.doctor import MISSING_WORKER, AlertFinding, Finding, Symptom
 from actorjobs._admin.diagnostics.explain import first_line, format_duration
 from actorjobs._model.run import RunState
+from actorjobs._model.timing import ScheduleState
 from actorjobs._store.records import AttemptStats, QueueInfo
 from actorjobs._store.reports import AuditEntry, QueueCounts, active_metadata
 from actorjobs._store.search.statistics import MINUTE, bucket_starts
@@ -247,7 +248,7 @@ async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIt
             text = _describe_backlog([row]) + estimate
             yield Alert("warn", "scheduled", title, text, ctx.render.url("/queues"), cause=f"queue {row.name}")
     for schedule in await ctx.data.schedules():
-        if schedule.is_paused:
+        if schedule.state is ScheduleState.PAUSED:
             missed = f"It has missed {plural(schedule.missed, 'run')}. " if schedule.missed else ""
             yield Alert(
                 severity="warn",

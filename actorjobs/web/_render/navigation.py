@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import Final
 
 from actorjobs._model.run import BatchState
+from actorjobs._model.timing import ScheduleState
 from actorjobs.errors import ActorJobsError
 from actorjobs.web._auth.permissions import User, get_scope
 from actorjobs.web._data import Queries
@@ -43,6 +44,7 @@ async def load_badges(user: User, data: Queries) -> dict[str, tuple[str, str]]:
             active = (BatchState.OPEN, BatchState.RUNNING)
             badges["/errors"] = sum(queue.dead_lettered for queue in (await data.backlog()).queues.values()), "", "bad"
             badges["/queues"] = sum(queue.is_paused for queue in await data.queues()), " paused", "warn"
-            badges["/schedules"] = sum(schedule.is_paused for schedule in await data.schedules()), " paused", "warn"
+            paused = sum(schedule.state is ScheduleState.PAUSED for schedule in await data.schedules())
+            badges["/schedules"] = paused, " paused", "warn"
             badges["/batches"] = sum(batch.state in active for batch in await data.batches()), "", ""
     return {path: (format_count(count) + suffix, style) for path, (count, suffix, style) in badges.items() if count}

@@ -79,6 +79,15 @@ async def test_upgraded_schema_equals_a_new_schema(store_url: str) -> None:
     assert upgraded == await build_schema("sqlite", upgrade)
 
 
+@pytest.mark.parametrize("store_url", ["v0_1_0"], indirect=True)
+async def test_paused_schedule_stays_paused(store_url: str, clock: aj.VirtualClock) -> None:
+    with closing(sqlite3.connect(store_url.removeprefix("sqlite:///"))) as connection, connection:
+        connection.execute("UPDATE actorjobs_schedules SET due_at = NULL")
+    async with jobs.make_runtime(store_url, clock).client() as runtime:
+        assert (await runtime.schedules.get("report")).state == "paused"
+        assert (await runtime.schedules.resume("report")).state == "active"
+
+
 async def test_runs_are_readable(client: aj.Runtime) -> None:
     cases = await read_cases(client)
     assert [cases[state].state for state in STATES] == list(STATES)

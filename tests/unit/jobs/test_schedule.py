@@ -97,6 +97,44 @@ def test_every_counts_from_a_fixed_origin() -> None:
     assert timing.next_after(datetime(2027, 3, 28, 1, tzinfo=UTC)) == datetime(2027, 3, 28, 1, 5, tzinfo=UTC)
 
 
+def test_start_anchors_every() -> None:
+    timing = Timing(every=timedelta(weeks=2), start_at=NOON)
+    assert timing.next_after(NOON - timedelta(weeks=9)) == NOON
+    assert timing.next_after(NOON + timedelta(weeks=9)) == NOON + timedelta(weeks=10)
+
+
+@pytest.mark.parametrize("misfire", ["one", "all", "skip"])
+@pytest.mark.parametrize(("late", "created"), [(60, [2]), (61, [])])
+def test_late_ticks_are_missed_after_the_end(misfire: Any, late: int, created: list[int]) -> None:
+    timing = Timing(**HOURLY, misfire=misfire, end_at=NOON + timedelta(hours=2, seconds=1))
+    planned = plan(timing, NOON, NOON + timedelta(hours=2, seconds=late), is_active=False)
+    assert (planned.runs, planned.missed) == (hours(*created), 3 - len(created))
+
+
+def test_queued_tick_stops_waiting_after_the_end() -> None:
+    timing = Timing(**HOURLY, overlap="queue", misfire="all", end_at=hours(2)[0])
+    planned = plan(timing, NOON, hours(2)[0], is_active=True, was_held=True)
+    assert (planned.runs, planned.missed, planned.is_held) == ([], 2, False)
+
+
+def test_long_gap_is_counted_only_up_to_the_end() -> None:
+    timing = Timing(every=1, start_at=NOON, end_at=hours(1)[0])
+    planned = plan(timing, NOON, NOON + timedelta(days=365), is_active=False)
+    assert (planned.runs, planned.missed, planned.next_at) == ([], MAX_COUNTED_TICKS, timing.end_at)
+
+
+@pytest.mark.parametrize("overlap", ["allow", "queue", "cancel_running"])
+def test_expired_tick_neither_waits_for_nor_cancels_a_run(overlap: Any) -> None:
+    planned = plan(Timing(**HOURLY, overlap=overlap), NOON, hours(0.5)[0], is_active=True, is_expired=lambda _: True)
+    assert (planned.runs, planned.missed, planned.is_held) == ([], 1, False)
+
+
+def test_expired_tick_behind_a_queued_tick_is_not_counted_twice() -> None:
+    timing = Timing(**HOURLY, overlap="queue", misfire="all")
+    planned = plan(timing, NOON, hours(4)[0], is_active=False, is_expired=hours(0, 3).__contains__)
+    assert (planned.runs, planned.missed, planned.next_at) == (hours(1), 1, hours(2)[0])
+
+
 def test_jitter_delays_a_run_by_the_same_time_on_every_host() -> None:
     schedule = aj.Schedule("a", job=report.options(delay=60), payload=Nothing(), every=3600, jitter=600)
     envelopes = [
@@ -125,6 +163,10 @@ def test_a_schedule_takes_every_kind_of_job() -> None:
         {"cron": "@daily", "misfire": "never"},
         {"cron": "@daily", "overlap": "never"},
         {"cron": "@daily", "jitter": -1},
+        {"cron": "@daily", "start_at": NOON.replace(tzinfo=None)},
+        {"cron": "@daily", "end_at": NOON.date()},
+        {"cron": "@daily", "start_at": datetime.min.replace(tzinfo=UTC)},
+        {"cron": "@daily", "start_at": NOON, "end_at": NOON},
         {"cron": "@daily", "name": "A b"},
         {"cron": "@daily", "job": report.options(idempotency_key="k")},
         {"cron": "@daily", "job": report.options(run_at=NOON)},

@@ -12,12 +12,14 @@ import pytest
 
 from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._model.run import Run, RunState
-from actorjobs._store.reports import ScheduleInfo, TickResult
+from actorjobs._store.reports import DueSchedules, ScheduleInfo, TickResult
 from actorjobs._store.schedules import build_declaration
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.errors import UnknownSchedule
 from tests.store.conformance.support import EVERYTHING, StoreFixtures, Travel, end, envelope, take
+
+MINUTE = timedelta(minutes=1)
 
 
 def schedule(name: str = "a", **options: Any) -> Schedule:
@@ -61,7 +63,7 @@ class Scheduling(StoreFixtures):
 
         monkeypatch.setattr(store._database, "write", change_and_fail)
         assert await tick(store) == TickResult()
-        assert [info.is_paused for info in await store.schedules.list()] == ([] if is_deleted else [True])
+        assert [info.state for info in await store.schedules.list()] == ([] if is_deleted else ["paused"])
 
     @pytest.mark.core
     async def test_each_tick_creates_one_run_with_concurrent_workers(
@@ -109,13 +111,13 @@ class Scheduling(StoreFixtures):
 
     async def test_resumed_schedule_restarts_from_now(self, store: Store, travel: Travel, clock: Clock) -> None:
         await put(store, schedule())
-        paused = await store.schedules.pause("a", "too many")
-        assert (paused.is_paused, paused.next_at, paused.reason) == (True, None, "too many")
+        paused, _ = await store.schedules.pause("a", "too many")
+        assert (paused.state, paused.next_at, paused.reason) == ("paused", None, "too many")
         await travel(600)
         await put(store, schedule(every=120))
         assert (await store.schedules.due()).names == {}
         resumed = await store.schedules.resume("a")
-        assert (resumed.is_paused, resumed.reason) == (False, None)
+        assert (resumed.state, resumed.reason) == ("active", None)
         assert resumed.next_at == clock.now() + timedelta(seconds=120)
         await store.schedules.delete("a")
         assert await store.schedules.list() == []
@@ -208,6 +210,73 @@ class Scheduling(StoreFixtures):
         again = await tick(store)
         assert (len(again.runs), again.errors) == (3, {})
         assert "Nowhere" in ((await store.schedules.get("b")).last_error or "")
+
+    @pytest.mark.core
+    async def test_ended_schedule_is_kept_and_resumes_without_a_catch_up(
+        self, store: Store, travel: Travel, clock: Clock
+    ) -> None:
+        start = clock.now() + timedelta(seconds=90, microseconds=250)
+        bounded = schedule(start_at=start, end_at=start + MINUTE, misfire="all")
+        await put(store, bounded, is_declared=True)
+        await travel(91)
+        assert [run.meta["tick"] for run in (await tick(store)).runs] == [start.isoformat()]
+        await travel(600)
+        await put(store, bounded, is_declared=True)
+        ended = await store.schedules.get("a")
+        assert (ended.state, ended.next_at, ended.start_at, ended.end_at) == ("ended", None, start, start + MINUTE)
+        assert await store.schedules.due() == DueSchedules(names={})
+        await put(store, schedule(start_at=start, misfire="all"), is_declared=True)
+        resumed = await store.schedules.get("a")
+        assert (resumed.state, resumed.next_at, resumed.missed) == ("active", start + 11 * MINUTE, 0)
+
+    async def test_end_that_passed_without_workers_is_moved_without_a_catch_up(
+        self, store: Store, travel: Travel, clock: Clock
+    ) -> None:
+        now = clock.now()
+        await put(store, schedule(end_at=now + 3 * MINUTE, misfire="all"))
+        await travel(600)
+        assert ((await store.schedules.get("a")).state, await store.schedules.overdue()) == ("ended", {})
+        assert await store.schedules.put(schedule(end_at=now + 60 * MINUTE, misfire="all")) == {"a": 2}
+        assert (await store.schedules.get("a")).next_at == now + 11 * MINUTE
+
+    async def test_changed_end_keeps_waiting_ticks_within_the_bounds(
+        self, store: Store, travel: Travel, clock: Clock
+    ) -> None:
+        now = clock.now()
+        await put(store, *(schedule(name, end_at=now + 10 * MINUTE, misfire="all") for name in "abc"))
+        await travel(120)
+        for name, minutes in {"a": 20, "b": 2, "c": 1}.items():
+            assert await store.schedules.put(schedule(name, end_at=now + minutes * MINUTE, misfire="all")) == {}
+        assert [run.meta["schedule"] for run in (await tick(store)).runs] == ["a", "a", "b"]
+        assert [info.state for info in await store.schedules.list()] == ["active", "ended", "ended"]
+
+    async def test_changed_start_is_a_change_of_timing(self, store: Store, travel: Travel, clock: Clock) -> None:
+        now = clock.now()
+        await put(store, schedule(start_at=now - 60 * MINUTE, misfire="all"))
+        assert not (await store.schedules.due()).names
+        await travel(60)
+        assert await store.schedules.put(schedule(start_at=now + 60 * MINUTE)) == {"a": 1}
+        assert (await store.schedules.get("a")).next_at == now + 60 * MINUTE
+
+    async def test_pause_outlasts_the_end(self, store: Store, travel: Travel, clock: Clock) -> None:
+        await put(store, schedule(end_at=clock.now() + 2 * MINUTE))
+        await store.schedules.pause("a", None)
+        await travel(600)
+        assert (await store.schedules.get("a")).state == "ended"
+        await put(store, schedule(end_at=clock.now() + MINUTE))
+        assert (await store.schedules.get("a")).state == "paused"
+        assert (await store.schedules.resume("a")).state == "ended"
+        assert await store.schedules.due() == DueSchedules(names={})
+
+    async def test_schedule_of_a_paused_tenant_ends(self, store: Store, travel: Travel, clock: Clock) -> None:
+        await put(store, schedule(job=envelope(tenant="acme"), end_at=clock.now() + 3 * MINUTE))
+        await store.limits.set("tenant=acme", lambda rule: replace(rule, is_paused=True))
+        await travel(60)
+        assert (await tick(store)).errors
+        await travel(600)
+        ticked = await tick(store)
+        assert (ticked.runs, ticked.missed) == ([], {"a": 2})
+        assert await store.schedules.due() == DueSchedules(names={})
 
     async def write_schedule(self, store: Store, name: str, **columns: Any) -> None:
         """Update a schedule's row directly, bypassing the store."""

@@ -4,6 +4,7 @@ from typing import Any
 
 import sqlalchemy as sa
 from alembic.operations import Operations
+from sqlalchemy.dialects import mysql, postgresql
 
 revision = "0011"
 down_revision = "0010"
@@ -11,6 +12,7 @@ branch_labels = None
 depends_on = None
 
 _TABLE = "actorjobs_runs"
+_SCHEDULES = "actorjobs_schedules"
 _IDENTITY = sa.table("actorjobs_identity", sa.column("oldest_compatible", sa.String))
 
 # A dependency is deleted once its dependent is unblocked, so earlier links cannot be found.
@@ -28,24 +30,38 @@ def upgrade(op: Operations) -> None:
     _add_column(op, sa.Column("is_intermediate", sa.Boolean))
     op.execute(_MARK_LINKS)
     _drop_column(op, "superseded_attempt")
+    _add_schedule_state(op)
 
 
 def downgrade(op: Operations) -> None:
     """Restore the columns, without their values."""
+    _drop_column(op, "state", _SCHEDULES)
     _add_column(op, sa.Column("superseded_attempt", sa.Integer))
     _drop_column(op, "is_intermediate")
     op.execute(sa.update(_IDENTITY).values(oldest_compatible=down_revision))
 
 
-def _add_column(op: Operations, column: sa.Column[Any]) -> None:
-    if op.get_context().as_sql or not _has_column(op, column.name):
-        op.add_column(_TABLE, column)
+def _add_schedule_state(op: Operations) -> None:
+    """Add the state of schedules. Until now, a NULL `due_at` meant paused."""
+    collation = "utf8mb4_nopad_bin" if getattr(op.get_context().dialect, "is_mariadb", False) else "utf8mb4_0900_bin"
+    text = (
+        sa.String(16)
+        .with_variant(postgresql.VARCHAR(16, collation="C"), "postgresql")
+        .with_variant(mysql.VARCHAR(16, charset="utf8mb4", collation=collation), "mysql", "mariadb")
+    )
+    _add_column(op, sa.Column("state", text, nullable=False, server_default="active"), _SCHEDULES)
+    op.execute("UPDATE actorjobs_schedules SET state = 'paused' WHERE due_at IS NULL")
 
 
-def _drop_column(op: Operations, name: str) -> None:
-    if op.get_context().as_sql or _has_column(op, name):
-        op.drop_column(_TABLE, name)
+def _add_column(op: Operations, column: sa.Column[Any], table: str = _TABLE) -> None:
+    if op.get_context().as_sql or not _has_column(op, column.name, table):
+        op.add_column(table, column)
 
 
-def _has_column(op: Operations, name: str) -> bool:
-    return any(column["name"] == name for column in sa.inspect(op.get_bind()).get_columns(_TABLE))
+def _drop_column(op: Operations, name: str, table: str = _TABLE) -> None:
+    if op.get_context().as_sql or _has_column(op, name, table):
+        op.drop_column(table, name)
+
+
+def _has_column(op: Operations, name: str, table: str) -> bool:
+    return any(column["name"] == name for column in sa.inspect(op.get_bind()).get_columns(table))
