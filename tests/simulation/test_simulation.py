@@ -28,6 +28,7 @@ SCENARIOS = {
     "failure callback": "enable all_callbacks; outage 1; dispatch plain 1; advance 40; retry 1; kill 1; advance 40",
     "latest payload": "outage 1; dispatch latest 1; dispatch latest 2; dispatch latest 3; recover; advance 40",
     "token budget": "dispatch weighted 1; dispatch weighted 2; release add_limit; restart 1; dispatch weighted 3",
+    "bounded schedules": "dispatch scheduled 2; dispatch scheduled 3; advance 120; schedule 2 run_now; advance 120",
     "key of two tenants": "dispatch plain 1 0; dispatch plain 2 1",
     "key of two jobs": "dispatch plain 1; dispatch parameters 2",
     "step of two jobs": "dispatch saga 1; dispatch order 2",

@@ -1,4 +1,4 @@
-"""Mark the earlier links of a batch's chains, stop superseding started unique runs, and add costs."""
+"""Mark the earlier links of chains, add costs and the states of schedules, and drop supersession."""
 
 from typing import Any
 
@@ -12,7 +12,8 @@ down_revision = "0010"
 branch_labels = None
 depends_on = None
 
-_TABLE = "actorjobs_runs"
+_RUNS = "actorjobs_runs"
+_SCHEDULES = "actorjobs_schedules"
 _IDENTITY = sa.table("actorjobs_identity", sa.column("oldest_compatible", sa.String))
 
 # A dependency is deleted once its dependent is unblocked, so earlier links cannot be found.
@@ -25,34 +26,38 @@ _MARK_LINKS = """UPDATE actorjobs_runs SET is_intermediate = true WHERE id IN (S
 
 
 def upgrade(op: Operations) -> None:
-    """Change the columns, and mark the links whose result a blocked run of their batch takes as input."""
+    """Change the columns, and fill in the new ones."""
+    dialect = op.get_context().dialect
     op.execute(sa.update(_IDENTITY).values(oldest_compatible=revision))
-    _add_column(op, sa.Column("is_intermediate", sa.Boolean))
+    _add_column(op, _RUNS, sa.Column("is_intermediate", sa.Boolean))
     op.execute(_MARK_LINKS)
-    _drop_column(op, "superseded_attempt")
-    _add_column(op, sa.Column("costs", _string(op.get_context().dialect, 120)))
+    _add_column(op, _RUNS, sa.Column("costs", _string(dialect, 120)))
+    _drop_column(op, _RUNS, "superseded_attempt")
+    _add_column(op, _SCHEDULES, sa.Column("state", _string(dialect, 16), nullable=False, server_default="active"))
+    op.execute("UPDATE actorjobs_schedules SET state = 'paused' WHERE due_at IS NULL")
 
 
 def downgrade(op: Operations) -> None:
     """Restore the columns, without their values."""
-    _drop_column(op, "costs")
-    _add_column(op, sa.Column("superseded_attempt", sa.Integer))
-    _drop_column(op, "is_intermediate")
+    _drop_column(op, _SCHEDULES, "state")
+    _add_column(op, _RUNS, sa.Column("superseded_attempt", sa.Integer))
+    _drop_column(op, _RUNS, "costs")
+    _drop_column(op, _RUNS, "is_intermediate")
     op.execute(sa.update(_IDENTITY).values(oldest_compatible=down_revision))
 
 
-def _add_column(op: Operations, column: sa.Column[Any]) -> None:
-    if op.get_context().as_sql or not _has_column(op, column.name):
-        op.add_column(_TABLE, column)
+def _add_column(op: Operations, table: str, column: sa.Column[Any]) -> None:
+    if op.get_context().as_sql or not _has_column(op, table, column.name):
+        op.add_column(table, column)
 
 
-def _drop_column(op: Operations, name: str) -> None:
-    if op.get_context().as_sql or _has_column(op, name):
-        op.drop_column(_TABLE, name)
+def _drop_column(op: Operations, table: str, name: str) -> None:
+    if op.get_context().as_sql or _has_column(op, table, name):
+        op.drop_column(table, name)
 
 
-def _has_column(op: Operations, name: str) -> bool:
-    return any(column["name"] == name for column in sa.inspect(op.get_bind()).get_columns(_TABLE))
+def _has_column(op: Operations, table: str, name: str) -> bool:
+    return any(column["name"] == name for column in sa.inspect(op.get_bind()).get_columns(table))
 
 
 def _string(dialect: sa.Dialect, length: int) -> TypeEngine[str]:
