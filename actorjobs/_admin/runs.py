@@ -55,6 +55,7 @@ from actorjobs._model.run import (
 from actorjobs._model.streams import StreamEntry, parse_after
 from actorjobs._model.tracestate import Member, with_member
 from actorjobs._model.transaction import Transaction
+from actorjobs._model.unique_digest import DUPLICATE_REASON
 from actorjobs._store.durable.rewind import ReplayRefused
 from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import RunCounts, RunPage
@@ -361,8 +362,9 @@ class Runs:
         A waiting run is canceled immediately. For a running run, this requests
         cancellation and returns without waiting. A durable run that has started is
         resumed and receives `RunCanceled`, so that it can compensate. A dead letter
-        that holds its `Ordered` key is canceled, which frees the key. Any other finished
-        run is left unchanged.
+        that holds its `Ordered` key is canceled, which frees the key. If a `tx=` dispatch
+        was merged into a duplicate, that duplicate is canceled. Any other finished run
+        is left unchanged.
 
         Args:
             run_id: The ID of the run.
@@ -386,6 +388,9 @@ class Runs:
         """
         reason = check_string(reason, "reason")
         before = await self._store.runs.get(run_id)
+        if _was_merged_after_commit(before):
+            run_id = await self._store.dependencies.find_current(before.id)
+            before = await self._store.runs.get(run_id)
         await self._guard.require_on("cancel", before)
         descendants = await self._store.runs.list_unfinished_descendants(run_id) if children else ()
         groups = list(batched(descendants, MAX_PAGE_SIZE))
@@ -1173,3 +1178,9 @@ async def filter_page(
         is_full = len(page) >= min(limit + 1, MAX_PAGE_SIZE)
         if cursor is None or not is_full or time.monotonic() - started > MAX_FILL_SECONDS:
             return RunPage(runs=visible, cursor=cursor)
+
+
+def _was_merged_after_commit(run: Run) -> bool:
+    """Return `True` if a deferred run has joined a duplicate, which its dispatch would otherwise have returned."""
+    was_deferred = "timing" in (run.uniqueness_config or {})
+    return was_deferred and run.replayed_as is not None and (run.reason or "").startswith(DUPLICATE_REASON)

@@ -266,6 +266,18 @@ async def test_canceled_deferred_run_can_be_restored(client: aj.Runtime, clock: 
     assert run.available_at == clock.now() + timedelta(seconds=60)
 
 
+async def test_canceling_a_merged_run_cancels_the_run_that_it_joined(
+    runtime: aj.Runtime, clock: aj.VirtualClock
+) -> None:
+    holder = await save.options(delay=60).dispatch("old")
+    merged = await dispatch_in_transaction(runtime, save.options(delay=60).envelope("new"))
+    await clock.advance(5)
+    canceled = await merged.cancel()
+    assert (canceled.id, canceled.state) == (holder.id, "canceled")
+    await clock.advance(120)
+    assert saved == []
+
+
 async def test_merged_run_is_not_retried(client: aj.Runtime) -> None:
     holder = await save.dispatch("old")
     merged = await leave_deferred(client, save.envelope("new"))

@@ -19,6 +19,11 @@ BACKOFF = 10
 DAY = 86400
 RETRY = aj.Retry(100, aj.Fixed(BACKOFF))
 
+
+@aj.job("lookups:failed")
+async def report_failure(failure: aj.Failure) -> None: ...
+
+
 CASES: dict[str, dict[str, Any]] = {
     "max_elapsed": {"retry": aj.Retry(100, aj.Fixed(BACKOFF), max_elapsed=DAY)},
     "simple": {
@@ -40,6 +45,7 @@ CASES: dict[str, dict[str, Any]] = {
         "max_size": 300_000,
         "on_lease_loss": "continue",
     },
+    "callback": {"on_failure": report_failure},
     "unique": {"unique": aj.Unique(while_="queued")},
     "upcast": {"version": 2, "upcast": lambda payload, _version: payload},
     "limits": {"limits": [aj.Concurrency(RUNS), aj.Rate(1000, per=1), aj.Breaker(after=50, of=50, pause=1)]},

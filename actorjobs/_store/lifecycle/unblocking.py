@@ -27,6 +27,7 @@ from actorjobs._jobs.versions.links import merge_result
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lifecycle import is_result_rejected
 from actorjobs._model.run import BatchState, RunState, is_run_id
+from actorjobs._model.unique_digest import DUPLICATE_REASON
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.dependencies.batches import (
     BatchAction,
@@ -429,7 +430,7 @@ def _start_unique(
             updates[run_id] = {**values[run_id], **{name: timed[name] for name in _TIMING_COLUMNS}}
     duplicates = start_unique(context, connection, new, updates, now)
     for run_id, other in duplicates.items():
-        causes[run_id] = Cause(f"duplicate of run {other}, which does the work instead")
+        causes[run_id] = Cause(f"{DUPLICATE_REASON} {other}, which does the work instead")
     canceled = _finish(connection, causes, RunState.CANCELED, now)
     delete_rows(connection, dependencies, ({"depends_on_id": COMMIT, "dependent_id": run_id} for run_id in duplicates))
     substitute(context, connection, [(rows[run_id], other) for run_id, other in duplicates.items()])
