@@ -2,31 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
-
-from actorjobs._jobs.options.limits import MAX_RATE, Limit, Rate
+from actorjobs._jobs.options.limits import MAX_RATE, Rate
 from actorjobs._jobs.partition_key import digest_value
-from actorjobs._support.validation import check_fields
-from actorjobs.errors import InvalidOption, PayloadInvalid
-
-if TYPE_CHECKING:
-    from actorjobs._jobs.definition import Definition
-
-
-def check_declared_costs(job: Definition, limits: Iterable[Limit]) -> None:
-    """Raise `InvalidOption` if the job's runs cannot be charged the costs of these limits."""
-    for rate in limits:
-        if not isinstance(rate, Rate) or rate.cost == 1:
-            continue
-        if job.is_durable or job.chunk:
-            reason = "every wake-up would be charged" if job.is_durable else "its runs share one start"
-            raise InvalidOption(
-                f"cost= cannot apply to the {'durable' if job.is_durable else 'chunked'} job {job.name!r}, because "
-                f"{reason}. Make the call in a child job, and declare the limit on that job."
-            )
-        if isinstance(rate.cost, str) and job.payload.fields is not None:
-            check_fields(f"The cost of job {job.name!r}", [rate.cost], job.payload.fields)
+from actorjobs.errors import PayloadInvalid
 
 
 def _get_name(rate: Rate) -> str:

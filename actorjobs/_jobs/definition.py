@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
@@ -12,14 +12,13 @@ from typing_extensions import TypeVar
 from actorjobs._codec import TypeCodec, decode, encode
 from actorjobs._imports import import_object
 from actorjobs._jobs.context import JobContext
-from actorjobs._jobs.costs import check_declared_costs
 from actorjobs._jobs.dispatch.signature import JobSignature, result_codec
 from actorjobs._jobs.failure import Failure
 from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.defaults import JobDefaults, explicit_options
 from actorjobs._jobs.options.foreign import CALLBACK_HINT
 from actorjobs._jobs.options.isolation import Process
-from actorjobs._jobs.options.limits import Limit, Ordered, field_names
+from actorjobs._jobs.options.limits import Limit, Ordered, Rate, field_names
 from actorjobs._jobs.options.spec import (
     JOB_CHECKS,
     TIME_LIMITS,
@@ -357,6 +356,21 @@ def define(
     if definition.on_failure is not None:
         _check_callback(definition.on_failure)
     return definition
+
+
+def check_declared_costs(job: Definition, limits: Iterable[Limit]) -> None:
+    """Raise `InvalidOption` if the job's runs cannot be charged the costs of these limits."""
+    for rate in limits:
+        if not isinstance(rate, Rate) or rate.cost == 1:
+            continue
+        if job.is_durable or job.chunk:
+            reason = "every wake-up would be charged" if job.is_durable else "its runs share one start"
+            raise InvalidOption(
+                f"cost= cannot apply to the {'durable' if job.is_durable else 'chunked'} job {job.name!r}, because "
+                f"{reason}. Make the call in a child job, and declare the limit on that job."
+            )
+        if isinstance(rate.cost, str) and job.payload.fields is not None:
+            check_fields(f"The cost of job {job.name!r}", [rate.cost], job.payload.fields)
 
 
 def _check_callback(callback: Definition) -> None:

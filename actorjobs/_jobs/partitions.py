@@ -19,8 +19,8 @@ from typing import Any, Final, NamedTuple, cast
 
 import orjson
 
-from actorjobs._jobs.costs import check_cost, check_declared_costs, digest_cost, to_units
-from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.costs import check_cost, digest_cost, to_units
+from actorjobs._jobs.definition import Definition, check_declared_costs
 from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.options.limits import (
     By,
@@ -499,9 +499,10 @@ class Partitions:
     def _with_defaults(self, run: Envelope) -> Envelope:
         """Return the run with the payload that its handler will receive, if the stored payload omits a field."""
         job = self._jobs.get(run.job)
-        if job is None or not isinstance(run.payload, dict) or not self.reads_payload(run.job, run.queue):
+        stored = run.payload
+        if job is None or not isinstance(stored, dict) or not self.reads_payload(run.job, run.queue):
             return run
-        stored = cast("dict[str, Any]", run.payload)
+        stored = cast("dict[str, Any]", stored)
         if stored.keys() >= set(job.payload.fields or self.key_fields(run.job, run.queue)):
             return run
         try:
@@ -511,10 +512,10 @@ class Partitions:
         return run.model_copy(update={"payload": payload, "version": job.version})
 
     def _read_cost(self, rate: Rate, run: Envelope) -> object:
-        cost: int | By = rate.cost
+        cost = cast("int | str | Callable[[Any], object]", rate.cost)  # A Django task reads its field with a function.
         if isinstance(cost, int):
             return cost
-        if not callable(cost):
+        if isinstance(cost, str):
             return _read_field(cost, run)
         with suppress(PayloadInvalid):
             return cost(decode_known(self._jobs[run.job], run.payload, run.version))

@@ -665,7 +665,7 @@ def _explain_limits(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]
     if paused or held:
         return
     if len(limits) > 1:
-        yield LIMITED, "It needs all of these limits at once, so runs that need only one can overtake it indefinitely."
+        yield LIMITED, "It needs room in all of these limits, so runs that need only one can overtake it indefinitely."
     elif delays:
         yield LIMITED, f"It should start in about {format_duration(max(delays))}."
 

@@ -79,7 +79,8 @@ def restore_timing(envelope: Envelope, timing: Mapping[str, Any], inserted_at: d
 
 def find_deferred_due_time(row: Row) -> datetime | None:
     """Return the due time of a run's dispatch, if the run was deferred and never unblocked."""
-    timing = (read_json_column(row, "uniqueness_config", dict, []) or {}).get("timing")
+    rule: dict[str, Any] = read_json_column(row, "uniqueness_config", dict, []) or {}
+    timing = rule.get("timing")
     if timing is None or row["available_at"] < BLOCKED_UNTIL:
         return None
     return _compute_due_time(timing, row["inserted_at"])

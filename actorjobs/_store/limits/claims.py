@@ -506,7 +506,7 @@ class PartitionClaimer:
         if claims and self._warm_at == math.inf:
             self._warm_at = time.monotonic() + WARM_UP_SECONDS
         delay = self._pacing.cold_start_microseconds if time.monotonic() < self._warm_at else 0
-        units = scan.budgets.sum_costs(claims) if scan.budgets else {}
+        units: Mapping[tuple[str, str], int] = scan.budgets.sum_costs(claims) if scan.budgets else {}
         for partition_key, count in Counter(claim.partition_key for claim in claims).items():
             for key in PartitionKey.parse(partition_key).limit_keys:
                 if key in locked.limiters:
