@@ -290,3 +290,19 @@ async def kill_connections(admin: AsyncEngine) -> int:
             with suppress(Exception):  # The connection may already be closed.
                 await connection.execute(text(f"KILL {int(connection_id)}"))
         return len(ids)
+
+
+@asynccontextmanager
+async def lock_runs_table(url: str, *, allow_reads: bool = False) -> AsyncGenerator[None]:
+    """Lock the runs table on a server, as a manual `ALTER TABLE` or `CREATE INDEX` does."""
+    if is_postgres(url):
+        statement = f"LOCK TABLE {runs.name} IN {'SHARE' if allow_reads else 'ACCESS EXCLUSIVE'} MODE"
+    else:
+        statement = f"LOCK TABLES {runs.name} {'READ' if allow_reads else 'WRITE'}"
+    engine = admin_engine(url)
+    try:
+        async with engine.connect() as connection:
+            await connection.execute(text(statement))
+            yield
+    finally:
+        await engine.dispose()

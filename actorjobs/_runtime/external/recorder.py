@@ -60,11 +60,8 @@ class JobRecorder:
         self._clock = services.clock
         self._store = services.store
         self._load_defaults = partial(services.look_up, services.store.jobs.load_defaults)
-        self._accept: DispatchNext = partial(self._check_run_id, call_next=pipeline.accept)
-        if services.hooks.dispatch_middleware:  # The check goes last, so that it sees the envelope as it is stored.
-            self._accept = partial(
-                pipeline.accept, middleware=[*services.hooks.dispatch_middleware, self._check_run_id]
-            )
+        self._pipeline = pipeline
+        self._middleware = services.hooks.dispatch_middleware
         self._queues = queues
 
     async def record(self, queue: str, message: JobMessage) -> None:
@@ -89,19 +86,50 @@ class JobRecorder:
     async def _dispatch_with_retries(self, envelope: Envelope) -> None:
         for number in range(1, MAX_TRIES + 1):
             try:
-                async with asyncio.timeout(RECORD_TIMEOUT):
-                    await guard_cancellation(self._accept(envelope))
+                await self._dispatch(envelope)
             except Exception as error:
                 if isinstance(error, ActorJobsError) and not isinstance(error, PolicyFailed | Canceled):
                     raise
-                # Application code often fails because the database is down, and a commit times out
-                # without its standby. This call then raises, and the message waits instead of being rejected.
+                # Application code often fails because its own queries do. This call then raises too, and
+                # the message waits instead of being rejected.
                 await self._store.check_commit()
                 if number == MAX_TRIES:
                     raise
                 await self._clock.sleep(RETRY_DELAY)
             else:
                 return
+
+    async def _dispatch(self, envelope: Envelope) -> None:
+        """Try the dispatch once.
+
+        Raises:
+            StoreUnavailable: The store failed or had yet to respond, even if middleware
+                raised another error as a result.
+        """
+        is_waiting_for_store = False
+
+        async def store(outgoing: Envelope, call_next: DispatchNext) -> Accepted:
+            nonlocal is_waiting_for_store
+            is_waiting_for_store = True  # `call_next` includes the policy, which has a shorter timeout of its own.
+            try:
+                accepted = await self._check_run_id(outgoing, call_next)
+            except Exception as error:
+                is_waiting_for_store = isinstance(error, StoreUnavailable)
+                raise
+            is_waiting_for_store = False
+            return accepted
+
+        if self._middleware:  # The check goes last, so that it sees the envelope as it is stored.
+            accepting = self._pipeline.accept(envelope, middleware=[*self._middleware, store])
+        else:
+            accepting = store(envelope, self._pipeline.accept)
+        try:
+            async with asyncio.timeout(RECORD_TIMEOUT):
+                await guard_cancellation(accepting)
+        except Exception as error:
+            if is_waiting_for_store and not isinstance(error, StoreUnavailable | Canceled):
+                raise StoreUnavailable("The store is unavailable, locked, or too slow to commit the run.") from error
+            raise
 
     async def _check_run_id(self, envelope: Envelope, call_next: DispatchNext) -> Accepted:
         """Check that a message with the ID of an existing run is really a duplicate."""

@@ -14,12 +14,15 @@ from opentelemetry import context
 from pydantic import BaseModel, Field
 
 import actorjobs as aj
-from actorjobs._brokers.rabbitmq import depth
+from actorjobs._brokers.rabbitmq import depth, intake
 from actorjobs._brokers.rabbitmq.consumer import QueueConsumer
 from actorjobs._brokers.rabbitmq.notifier import RabbitNotifier
+from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._runtime.external import recorder
+from actorjobs._store.store import Store
 from tests.brokers.external.support import Broker, get_headers, wait_until_finished, wait_until_recorded
 from tests.brokers.pools import notifier_of, wait
+from tests.store.databases import lock_runs_table
 from tests.support.rabbitmq.proxy import Proxy
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
@@ -189,6 +192,70 @@ async def test_policy_that_needs_the_database_rejects_nothing_during_an_outage(
         await broker.publish(ECHO, {"text": "a"})
         await until(lambda: policy.calls > recorder.MAX_TRIES or notifier_of(worker).stats.external_jobs["rejected"])
         database.heal()
+        assert [run.result for run in await wait_until_finished(worker, 1)] == ["a"]
+
+
+async def wrap_errors(envelope: aj.Envelope, call_next: aj.types.DispatchNext) -> aj.types.Accepted:
+    try:
+        return await call_next(envelope)
+    except Exception as error:
+        raise RuntimeError("The dispatch failed.") from error
+
+
+@pytest.mark.parametrize("middleware", [[], [wrap_errors]], ids=["plain", "middleware"])
+@pytest.mark.parametrize("fault", ["slow", "unavailable"])
+async def test_store_that_recovers_after_each_try_rejects_nothing(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch, fault: str, middleware: list[Any]
+) -> None:
+    tries = 0
+    accept = GroupCommitWriter.accept
+
+    async def accept_eventually(writer: GroupCommitWriter, envelope: aj.Envelope) -> aj.types.Accepted:
+        nonlocal tries
+        tries += 1
+        if tries > recorder.MAX_TRIES:
+            return await accept(writer, envelope)
+        if fault == "slow":
+            await asyncio.Event().wait()
+        raise aj.StoreUnavailable("The store is down.")
+
+    monkeypatch.setattr(GroupCommitWriter, "accept", accept_eventually)
+    monkeypatch.setattr(recorder, "RECORD_TIMEOUT", 0.1)
+    monkeypatch.setattr(intake, "RETRY_DELAY", 0)
+    async with broker.runtime(dispatch_middleware=middleware) as worker:
+        await broker.publish(ECHO, {"text": "a"})
+        await until(lambda: tries > recorder.MAX_TRIES or notifier_of(worker).stats.external_jobs["rejected"])
+        monkeypatch.setattr(recorder, "RECORD_TIMEOUT", TIMEOUT_SECONDS)
+        assert [run.result for run in await wait_until_finished(worker, 1)] == ["a"]
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("waiter", ["commit", "middleware"])
+async def test_job_waits_while_the_runs_table_is_locked(
+    broker: Broker, any_url: str, monkeypatch: pytest.MonkeyPatch, waiter: str
+) -> None:
+    async def count_runs(envelope: aj.Envelope, call_next: aj.types.DispatchNext) -> aj.types.Accepted:
+        await worker.runs.counts()
+        return await call_next(envelope)
+
+    async def check_briefly(store: Store) -> None:
+        try:
+            await asyncio.wait_for(check_commit(store), 1)
+        except TimeoutError:
+            raise aj.StoreUnavailable("The store timed out.") from None
+
+    def is_decided() -> bool:
+        return "job messages" in worker.health or notifier_of(worker).stats.external_jobs["rejected"] > 0
+
+    check_commit = Store.check_commit
+    monkeypatch.setattr(Store, "check_commit", check_briefly)
+    monkeypatch.setattr(recorder, "RECORD_TIMEOUT", 0.1)
+    middleware = [count_runs] if waiter == "middleware" else []
+    async with broker.runtime(store=any_url, dispatch_middleware=middleware) as worker:
+        async with lock_runs_table(any_url):
+            await broker.publish(ECHO, {"text": "a"})
+            await until(is_decided)
+            monkeypatch.setattr(recorder, "RECORD_TIMEOUT", TIMEOUT_SECONDS)
         assert [run.result for run in await wait_until_finished(worker, 1)] == ["a"]
 
 
