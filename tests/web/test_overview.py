@@ -129,3 +129,21 @@ async def test_queue_without_a_worker_has_no_time_to_drain(sqlite_url: str, cloc
         page = await render(runtime)
     assert "6/min" in page
     assert not re.search(r"[>\s]40 s", page)  # The clock warning can end in ".40 s".
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+async def test_unknown_job_leads_the_issue_of_a_late_queue(sqlite_url: str, clock: VirtualClock, is_busy: bool) -> None:
+    @aj.job("overview:sleep", queue="orders")
+    async def sleep() -> None:
+        await clock.sleep(3600)
+
+    async with aj.Runtime(store=sqlite_url, jobs=[order], clock=clock).client():
+        await order.dispatch(Order(id=1))
+    async with aj.Runtime(store=sqlite_url, jobs=[sleep], clock=clock, grace=0) as runtime:
+        if is_busy:
+            await sleep.dispatch()
+        await clock.advance(minutes=3)
+        page = await render(runtime)
+    assert list_issues(page) == ["Queue orders"]
+    assert f"has the job {order.name}" in re.sub(r"<details.*?</details>", "", page, flags=re.DOTALL)
+    assert ("Queue orders is behind" in page) is is_busy

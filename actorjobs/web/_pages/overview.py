@@ -240,12 +240,20 @@ async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIt
             yield _build_paused_queue_alert(row, pauses, ctx)
     async for alert in _find_dead_letter_alerts(ctx):
         yield alert
+    findings = [
+        _build_finding_alert(finding, ctx)
+        for finding in await ctx.state.cache.recent("findings", ctx.runtime.diagnose)
+        if finding.level != "ok" and not isinstance(finding, AlertFinding)
+    ]
     for row in rows:
         if row.is_late and not row.is_paused and row.slots:
-            estimate = f" Estimated time to drain: {format_duration(row.time_to_drain)}." if row.time_to_drain else ""
-            title = f"Queue {row.name} is behind"
-            text = _describe_backlog([row]) + estimate
-            yield Alert("warn", "scheduled", title, text, ctx.render.url("/queues"), cause=f"queue {row.name}")
+            backlog = _build_backlog_alert(row, ctx)
+            obstacles = [alert for alert in findings if alert.cause == backlog.cause]
+            for alert in obstacles:  # The cause leads the issue, ahead of its symptom.
+                findings.remove(alert)
+                yield alert
+            if row.counts.running or not obstacles:
+                yield backlog
     for schedule in await ctx.data.schedules():
         if schedule.is_paused:
             missed = f"It has missed {plural(schedule.missed, 'run')}. " if schedule.missed else ""
@@ -262,9 +270,8 @@ async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIt
         elif schedule.last_error:
             title = f"Schedule {schedule.name} failed to dispatch a run"
             yield Alert("bad", "schedules", title, schedule.last_error, ctx.render.url("/schedules"))
-    for finding in await ctx.state.cache.recent("findings", ctx.runtime.diagnose):
-        if finding.level != "ok" and not isinstance(finding, AlertFinding):
-            yield _build_finding_alert(finding, ctx)
+    for alert in findings:
+        yield alert
 
 
 def _merge_by_cause(alerts: Sequence[Alert]) -> list[Alert]:
@@ -311,6 +318,14 @@ def _build_finding_alert(finding: Finding, ctx: RequestContext) -> Alert:
         href=ctx.render.url(page),
         cause=cause,
     )
+
+
+def _build_backlog_alert(row: QueueRow, ctx: RequestContext) -> Alert:
+    title = f"Queue {row.name} is behind"
+    text = _describe_backlog([row])
+    if row.time_to_drain:
+        text += f" Estimated time to drain: {format_duration(row.time_to_drain)}."
+    return Alert("warn", "scheduled", title, text, ctx.render.url("/queues"), cause=f"queue {row.name}")
 
 
 def _build_paused_queue_alert(row: QueueRow, pauses: Sequence[AuditEntry], ctx: RequestContext) -> Alert:
