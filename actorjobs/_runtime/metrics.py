@@ -39,6 +39,11 @@ BACKOFF_FACTOR = 20.0
 
 This keeps the counting from slowing down the store.
 """
+WRITE_PROBE_SECONDS = 10.0
+"""The interval between checks that the runs table is writable, for the database alert.
+
+An idle worker would otherwise report no error while a lock blocks every dispatch.
+"""
 STALE_SECONDS = 45.0
 """Seconds by which a backlog count may be overdue before it is no longer reported."""
 
@@ -79,6 +84,7 @@ class RuntimeMetrics(Subscriber):
         return (
             MaintenanceTask(name="backlog", interval=BACKLOG_SECONDS, run=self._backlog.count),
             MaintenanceTask(name="overdue retention", interval=RETENTION_INTERVAL, run=self._measure_retention),
+            MaintenanceTask(name="write probe", interval=WRITE_PROBE_SECONDS, run=self._store.check_commit),
         )
 
     async def _measure_retention(self) -> float | None:
@@ -181,7 +187,8 @@ class RuntimeMetrics(Subscriber):
         if worker is None:
             return {}
         pools = [pool.statistics() for pool in worker.pools]
-        failing: dict[Values, float] = {(component,): 1.0 for component in worker.status.health}
+        health = {**self._broker.health, **worker.status.health}
+        failing: dict[Values, float] = {(component,): 1.0 for component in health}
         # OTLP does not mark a missing series as stale, so a component that has recovered must report 0.
         components = [*self._reading.get(metrics.WORKER_ERRORS, ()), *((task.name,) for task in self._periodics())]
         slots: dict[Values, float] = {(pool.queue, "busy"): pool.busy for pool in pools}

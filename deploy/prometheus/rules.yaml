@@ -34,6 +34,15 @@ groups:
         expr: count by (job) (count by (job, instance, service_instance_id) (actorjobs_worker_slots_limit))
       - record: actorjobs:lease_failing
         expr: max by (job, instance, service_instance_id) (actorjobs_worker_errors{actorjobs_worker_component="lease"}) > 0
+      # A worker keeps its lease while the runs table is locked, and a lone worker keeps it for as long as it can read.
+      - record: actorjobs:store_failing
+        expr: >-
+          max by (job, instance, service_instance_id) (
+            actorjobs_worker_errors{actorjobs_worker_component=~"lease|heartbeat|poll|write probe"}) > 0
+      - record: actorjobs:broker_failing
+        expr: >-
+          group by (job, instance, service_instance_id) (
+            actorjobs_broker_connected == 0 or actorjobs_worker_errors{actorjobs_worker_component="broker consume"} > 0)
       - record: actorjobs:queue_failing
         expr: >-
           label_replace(actorjobs_worker_errors{actorjobs_worker_component=~"queue .+"} > 0,
@@ -51,17 +60,18 @@ groups:
               unless on (job, instance, service_instance_id) actorjobs:lease_failing
               unless on (job, instance, service_instance_id, actorjobs_queue_name) actorjobs:queue_failing)
       # A worker that restarts during an outage reports nothing. This rule therefore reads its own last result, and
-      # holds until a worker has a lease again, or until the environment has had no workers for a week.
+      # holds until a worker can write again, or until the environment has had no workers for a week.
       - record: actorjobs:database_unreachable
         expr: >-
-          (group by (job) (actorjobs:lease_failing)
+          (group by (job) (actorjobs:store_failing)
             or (actorjobs:database_unreachable and on (job) max_over_time(actorjobs:workers:count[7d])))
           unless on (job) (
-            actorjobs_worker_slots_limit unless on (job, instance, service_instance_id) actorjobs:lease_failing)
+            actorjobs_worker_slots_limit unless on (job, instance, service_instance_id) actorjobs:store_failing)
       - record: actorjobs:broker_unreachable
         expr: >-
-          max by (job) (
-            actorjobs_broker_connected and on (job, instance, service_instance_id) actorjobs_worker_slots_limit) == 0
+          group by (job) (actorjobs:workers:count)
+          unless on (job) (
+            actorjobs_worker_slots_limit unless on (job, instance, service_instance_id) actorjobs:broker_failing)
       # The range bridges the gap while another worker takes over the reporting.
       - record: actorjobs:oldest_age:max
         expr: >-
@@ -80,8 +90,12 @@ groups:
               and on (job, actorjobs_queue_name) avg_over_time(actorjobs:slots_busy:ratio[5m]) >= 0.8
               unless on (job, actorjobs_queue_name) rate(actorjobs_attempt_duration_seconds_count[5m]) > 0)
             or (last_over_time(actorjobs_queue_depth{actorjobs_queue_state="unrecorded"}[2m]) > 0
-              unless on (job, actorjobs_queue_name) actorjobs_worker_slots_limit
-              unless on (job, actorjobs_queue_name) last_over_time(actorjobs_queue_paused[2m]) > 0))
+              unless on (job, actorjobs_queue_name) (
+                actorjobs_worker_slots_limit
+                unless on (job, instance, service_instance_id) actorjobs:broker_failing
+                unless on (job, instance, service_instance_id, actorjobs_queue_name) actorjobs:queue_failing)
+              unless on (job, actorjobs_queue_name) last_over_time(actorjobs_queue_paused[2m]) > 0
+              unless on (job) (actorjobs:database_unreachable or actorjobs:broker_unreachable)))
       # Runs are expected to start late in these queues.
       - record: actorjobs:queue_stuck_or_limited
         expr: >-
@@ -93,8 +107,10 @@ groups:
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: No worker can renew its lease in the database, so no run can start
-          action: Check the database, and run `actorjobs doctor`. Once it is back, start any workers that have exited.
+          summary: No worker can write to the database, so no run can start
+          action: >-
+            Check whether the database is down, read-only, full, or locked, and run `actorjobs doctor`. Once it is back,
+            start any workers that have exited.
       # OTLP has no `up` series, so an environment is expected to have workers if it had any in the last week.
       - alert: ActorjobsNoWorkers
         expr: >-
@@ -149,16 +165,19 @@ groups:
           summary: Runs in queue {{ $labels.actorjobs_queue_name }} are waiting although it has free slots
           action: Run `actorjobs runs explain` and `actorjobs doctor`. A database session may hold locks on the runs.
       # Without a lease, a worker's other components fail too. A broker policy affects no run, and may be impossible to
-      # remove. A web process can have its own job label, so a broker outage in any environment excludes it.
+      # remove. Both broker connections count as one component. A web process can have its own job label, so a broker
+      # outage in any environment excludes it.
       - alert: ActorjobsComponentFailing
         expr: >-
           count by (job, actorjobs_worker_component) (
             actorjobs_worker_errors{actorjobs_worker_component="lease"} > 0
-            or (actorjobs_worker_errors{actorjobs_worker_component!~"broker policy.*"} > 0
+            or (actorjobs_worker_errors{actorjobs_worker_component!~"broker policy.*|broker consume"} > 0
               unless on (job, instance, service_instance_id) actorjobs:lease_failing
+              unless (actorjobs_worker_errors{actorjobs_worker_component="broker publish"}
+                and on (job, instance, service_instance_id) (actorjobs:broker_failing or actorjobs_broker_blocked > 0))
               unless on (job, actorjobs_worker_component) (
                 actorjobs:queue_failing and on (job, actorjobs_queue_name) actorjobs:queue_stuck))
-            or (label_replace(actorjobs_broker_connected == 0, "actorjobs_worker_component", "broker", "job", ".*")
+            or (label_replace(actorjobs:broker_failing, "actorjobs_worker_component", "broker", "job", ".*")
               unless on () actorjobs:broker_unreachable))
           unless on (job) actorjobs:database_unreachable
         for: 10m
@@ -201,7 +220,7 @@ groups:
           summary: Over 95% of the slots of queue {{ $labels.actorjobs_queue_name }} have been busy for 15 minutes
           action: Run `actorjobs queues scale`, or add workers. Check whether the jobs have become slower.
       - alert: ActorjobsScheduleOverdue
-        expr: max by (job) (actorjobs_schedule_overdue_seconds) > 60
+        expr: max by (job) (actorjobs_schedule_overdue_seconds) > 60 unless on (job) actorjobs:database_unreachable
         for: 5m
         labels: { severity: ticket }
         annotations:

@@ -301,6 +301,38 @@ tests:
               action: Free memory or disk space on the broker. Until then, workers find new runs by polling.
       - { eval_time: 15m, alertname: ActorjobsBrokerBlocked, exp_alerts: [] }
 
+  - name: a worker that cannot consume does not count as a worker for published jobs
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_queue_depth{actorjobs_queue_name="emails", actorjobs_queue_state="unrecorded"}', values: 3x60 }
+      - { series: 'actorjobs_worker_slots_limit{actorjobs_queue_name="emails", instance="a"}', values: 10x60 }
+      - { series: 'actorjobs_worker_slots_limit{actorjobs_queue_name="emails", instance="b"}', values: 10x60 }
+      - { series: 'actorjobs_worker_errors{actorjobs_worker_component="queue emails", instance="a"}', values: 1x60 }
+      - { series: 'actorjobs_worker_errors{actorjobs_worker_component="broker consume", instance="b"}', values: 0x15 1x45 }
+      - { series: 'actorjobs_worker_errors{actorjobs_worker_component="broker consume", instance="a"}', values: 0x30 1x30 }
+      - { series: 'actorjobs_worker_errors{actorjobs_worker_component="write probe", instance="a"}', values: 0x45 1x15 }
+      - { series: 'actorjobs_worker_errors{actorjobs_worker_component="write probe", instance="b"}', values: 0x45 1x15 }
+    promql_expr_test:
+      - { expr: 'ALERTS{severity="page"}', eval_time: 15m, exp_samples: [] }
+      - expr: count by (alertname) (ALERTS{severity="page"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{alertname="ActorjobsQueueStuck"}', value: 1 }]
+      - expr: count by (alertname) (ALERTS{severity="page"})
+        eval_time: 45m
+        exp_samples: [{ labels: '{alertname="ActorjobsBrokerDisconnected"}', value: 1 }]
+      - expr: count by (alertname) (ALERTS)
+        eval_time: 60m
+        exp_samples: [{ labels: '{alertname="ActorjobsDatabaseUnreachable"}', value: 1 }]
+
+  - name: a blocked connection raises no ticket beside the page
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_worker_slots_limit{instance="a"}', values: 10x20 }
+      - { series: 'actorjobs_broker_blocked{instance="a"}', values: 1x20 }
+      - { series: 'actorjobs_worker_errors{actorjobs_worker_component="broker publish", instance="a"}', values: 1x20 }
+    alert_rule_test:
+      - { eval_time: 20m, alertname: ActorjobsComponentFailing, exp_alerts: [] }
+
   - name: workers that have never reported page once, without tickets for RabbitMQ's backlog
     interval: 1m
     input_series:

@@ -12,6 +12,7 @@ from uuid import uuid4
 
 import pytest
 
+from actorjobs._brokers.rabbitmq import depth
 from actorjobs._runtime import metrics as runtime_metrics
 from tests.brokers.topologies import forget
 from tests.telemetry.metrics.test_dashboards import RULE_FILES, RULES
@@ -70,20 +71,34 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runtime_metrics, "BACKLOG_SECONDS", 0.2)
     monkeypatch.setattr(runtime_metrics, "BACKOFF_FACTOR", 2)
     monkeypatch.setattr(runtime_metrics, "STALE_SECONDS", 5)
+    monkeypatch.setattr(runtime_metrics, "WRITE_PROBE_SECONDS", 0.5)
+    monkeypatch.setattr(depth, "INTERVAL", 0.5)
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("short_intervals")
-@pytest.mark.parametrize("incident", INCIDENTS, ids=lambda incident: incident.cause.__name__)
+@pytest.mark.parametrize(
+    ("incident", "workers"),
+    [
+        pytest.param(incident, workers, id=f"{incident.cause.__name__}-{workers}")
+        for incident in INCIDENTS
+        for workers in incident.worker_counts
+    ],
+)
 async def test_incident_raises_exactly_its_alerts(
-    incident: Incident, prometheus_programs: Programs, postgres_url: str, rabbitmq_server: str, tmp_path: Path
+    incident: Incident,
+    workers: int,
+    prometheus_programs: Programs,
+    postgres_url: str,
+    rabbitmq_server: str,
+    tmp_path: Path,
 ) -> None:
     namespace = f"incident-{uuid4().hex[:12]}"
     options = {"namespace": namespace, "jobs": [work, limited], "queues": {"default": 1}, "grace": 0}
     async with AsyncExitStack() as stack:
         stack.push_async_callback(forget, rabbitmq_server, namespace, QUEUES)
         scene = Scene(stack, postgres_url, rabbitmq_server, options)
-        await scene.set_up()
+        await scene.set_up(workers)
         await incident.cause(scene)
 
     checks = build_checks(incident, len(scene.minutes))

@@ -1,6 +1,6 @@
 """The incidents in docs/production/metrics.md, with their alerts and the steps that cause them.
 
-Each starts with a web process and two healthy workers, which have one slot each.
+Each starts with a web process and, by default, two healthy workers with one slot each.
 """
 
 from __future__ import annotations
@@ -9,15 +9,22 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from shlex import quote
 from typing import NamedTuple
+from unittest.mock import patch
 
-from sqlalchemy import update
+import asyncpg
+from aiormq.exceptions import ChannelAccessRefused
+from sqlalchemy import make_url, update
 
 import actorjobs as aj
+from actorjobs._brokers.rabbitmq.subscription import Subscription
 from actorjobs._runtime.session import PoolsFailing
-from actorjobs._store.schema.tables import runs
+from actorjobs._store.schema.tables import metadata, runs
+from tests.brokers.pools import notifier_of
+from tests.store.databases import lock_runs_table
 from tests.support.rabbitmq.proxy import Proxy
-from tests.support.waiting import until
+from tests.support.waiting import becomes, until
 from tests.telemetry.support.recording import AGE, Recording
 
 MINUTES = 40
@@ -29,7 +36,7 @@ CONNECTED = "actorjobs_broker_connected"
 ERRORS = "actorjobs_worker_errors"
 POOLS = "actorjobs_worker_slots_limit"
 DEPTH = "actorjobs_queue_depth scheduled"
-HEALTHY = {POOLS: 2, CONNECTED: 3, ERRORS: 0}
+UNRECORDED = "actorjobs_queue_depth unrecorded"
 
 
 class Alert(NamedTuple):
@@ -38,6 +45,8 @@ class Alert(NamedTuple):
     queue: str = ""
 
 
+DATABASE_PAGE = Alert("ActorjobsDatabaseUnreachable", "page")
+
 Cause = Callable[["Scene"], Awaitable[None]]
 
 
@@ -45,14 +54,15 @@ class Incident(NamedTuple):
     description: str
     alerts: tuple[Alert, ...]
     cause: Cause
+    worker_counts: tuple[int, ...]
 
 
 INCIDENTS: list[Incident] = []
 
 
-def incident(description: str, *alerts: Alert) -> Callable[[Cause], Cause]:
+def incident(description: str, *alerts: Alert, worker_counts: tuple[int, ...] = (2,)) -> Callable[[Cause], Cause]:
     def register(cause: Cause) -> Cause:
-        INCIDENTS.append(Incident(description, alerts, cause))
+        INCIDENTS.append(Incident(description, alerts, cause, worker_counts))
         return cause
 
     return register
@@ -84,8 +94,8 @@ class BrokenActor(aj.Actor):
 class Scene(Recording):
     """A recording with the processes and steps that the incidents share."""
 
-    async def set_up(self) -> None:
-        self.workers = [await self.start(), await self.start()]
+    async def set_up(self, workers: int) -> None:
+        self.workers = [await self.start() for _ in range(workers)]
         self.web = (await self.start(job="web", client=True, queues=dict.fromkeys(QUEUES, 1))).runtime
         # A scheduled run makes the depth positive, which shows that a worker is reporting it.
         await self.web.dispatch(work.options(delay=86400).envelope())
@@ -93,7 +103,8 @@ class Scene(Recording):
 
     async def expect(self, state: dict[str, int] | None = None, minutes: int = MINUTES) -> None:
         """Capture a state that is healthy except for the selectors in `state`."""
-        await self.capture(minutes, {**HEALTHY, DEPTH: 1, AGE: 0, **(state or {})})
+        healthy = {POOLS: len(self.workers), CONNECTED: len(self.workers) + 1, ERRORS: 0, DEPTH: 1, AGE: 0}
+        await self.capture(minutes, {**healthy, **(state or {})})
 
     async def expect_waiting(self, *reasons: str, **state: int) -> None:
         ages = {f"{AGE} {reason}": reasons.count(reason) for reason in reasons}
@@ -111,6 +122,20 @@ class Scene(Recording):
         cut(*(worker.database for worker in self.workers))
         await self.capture(minutes, {f"{ERRORS} lease": 2, DEPTH: 0})
 
+    async def has_messages(self, queue: str, count: int) -> bool:
+        depths = await notifier_of(self.web).depths([queue])
+        return queue in depths and depths[queue].messages == count
+
+    async def alter_database(self, change: str, undo: str) -> None:
+        """Execute SQL now, and undo it when the scene ends."""
+        connection = await asyncpg.connect(self.store_url)
+        self.stack.push_async_callback(connection.close)
+        await connection.execute(change)
+        self.stack.push_async_callback(connection.execute, undo)
+
+    async def expect_failing(self, component: str) -> None:
+        await self.capture(MINUTES, {f"{ERRORS} {quote(component)}": len(self.workers)})
+
 
 def cut(*proxies: Proxy) -> None:
     for proxy in proxies:
@@ -122,15 +147,49 @@ def stuck(queue: str) -> Alert:
     return Alert("ActorjobsQueueStuck", "page", queue)
 
 
-@incident("The database is unreachable", Alert("ActorjobsDatabaseUnreachable", "page"))
+@incident("The database is unreachable", DATABASE_PAGE)
 async def database_outage(scene: Scene) -> None:
     await scene.cut_database()
 
 
-@incident("Workers exit during a database outage, and can't restart", Alert("ActorjobsDatabaseUnreachable", "page"))
+@incident("Workers exit during a database outage, and can't restart", DATABASE_PAGE)
 async def restart_during_outage(scene: Scene) -> None:
     await scene.cut_database(minutes=5)
     scene.stretch({}, MINUTES)
+
+
+@incident("The database is read-only", DATABASE_PAGE, worker_counts=(1, 5))
+async def read_only_database(scene: Scene) -> None:
+    alter = f"ALTER DATABASE {make_url(scene.store_url).database}"
+    setting = "default_transaction_read_only"
+    await scene.alter_database(f"{alter} SET {setting} = on", undo=f"{alter} RESET {setting}")
+    for worker in scene.workers:
+        worker.database.reset()
+    await scene.expect_failing("heartbeat")
+
+
+@incident("The database's disk is full", DATABASE_PAGE, worker_counts=(1, 5))
+async def full_disk(scene: Scene) -> None:
+    """Fail like a full disk, on which a statement succeeds if it changes no row."""
+    change = "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';"
+    for table in metadata.tables:
+        change += f"CREATE TRIGGER fail BEFORE INSERT OR UPDATE ON {table} FOR EACH ROW EXECUTE FUNCTION fail();"
+    await scene.alter_database(change, undo="DROP FUNCTION fail CASCADE")
+    await scene.expect_failing("heartbeat")
+
+
+@incident("The runs table is locked", DATABASE_PAGE, worker_counts=(1, 5))
+async def locked_table(scene: Scene, *, allow_reads: bool = False) -> None:
+    scene.stack.enter_context(patch("actorjobs._tasks.CALL_TIMEOUT", 2))
+    await scene.stack.enter_async_context(lock_runs_table(scene.store_url, allow_reads=allow_reads))
+    await scene.expect_failing("write probe")
+
+
+@incident("The runs table is locked against writes, and queues have due runs", DATABASE_PAGE, worker_counts=(1, 5))
+async def write_locked_table(scene: Scene) -> None:
+    await scene.web.dispatch_many([work.options(queue=queue).envelope() for queue in ("reports", "exports")])
+    await scene.capture(1, {AGE: 2})
+    await locked_table(scene, allow_reads=True)
 
 
 @incident("All workers are dead, while another environment is healthy", Alert("ActorjobsNoWorkers", "page"))
@@ -152,7 +211,18 @@ async def unserved_published_jobs(scene: Scene) -> None:
     await worker.runtime.close()
     async with aj.Producer(scene.broker_url, namespace=scene.options["namespace"]) as producer:
         await producer.dispatch(work.options(queue="reports").envelope())
-    await scene.expect({"actorjobs_queue_depth unrecorded reports": 1})
+    await scene.expect({f"{UNRECORDED} reports": 1})
+
+
+@incident("A queue has published jobs, and its workers can't consume it", stuck("default"))
+async def failing_consumers(scene: Scene) -> None:
+    scene.stack.enter_context(patch.object(Subscription, "start_consumer", side_effect=ChannelAccessRefused()))
+    for worker in scene.workers:
+        worker.broker.reset()
+    await until(lambda: all("queue default" in worker.runtime.health for worker in scene.workers))
+    async with aj.Producer(scene.broker_url, namespace=scene.options["namespace"]) as producer:
+        await producer.dispatch(work.envelope())
+    await scene.expect({ERRORS: 2, f"{UNRECORDED} default": 1})
 
 
 @incident("A queue has due runs, and its actors can't start", stuck("reports"))
@@ -180,7 +250,7 @@ async def hung_attempts(scene: Scene) -> None:
 @incident("RabbitMQ is down, so published jobs can't arrive", Alert("ActorjobsBrokerDisconnected", "page"))
 async def broker_outage(scene: Scene) -> None:
     cut(*(process.broker for process in scene.processes))
-    await scene.expect({CONNECTED: 0})
+    await scene.expect({CONNECTED: 0, ERRORS: 4})
 
 
 @incident("One of several workers loses the database", Alert("ActorjobsComponentFailing", "ticket"))
@@ -192,7 +262,7 @@ async def one_worker_loses_the_database(scene: Scene) -> None:
 @incident("One of several workers loses RabbitMQ", Alert("ActorjobsComponentFailing", "ticket"))
 async def one_worker_loses_the_broker(scene: Scene) -> None:
     cut(scene.workers[1].broker)
-    await scene.expect({CONNECTED: 2})
+    await scene.expect({CONNECTED: 2, ERRORS: 2})
 
 
 @incident("Runs wait for an unknown job", Alert("ActorjobsUnknownJob", "ticket", "default"))
@@ -231,6 +301,17 @@ async def pauses(scene: Scene) -> None:
 async def paused_published_jobs(scene: Scene) -> None:
     await scene.web.queues.pause("reports")
     await unserved_published_jobs(scene)
+
+
+@incident("A retired queue has no due runs and no published jobs")
+async def retired_queue(scene: Scene) -> None:
+    # A run that is due later keeps the queue in the metrics, although it never had a worker.
+    await scene.web.dispatch(work.options(queue="reports", delay=86400).envelope())
+    handle = await scene.web.dispatch(work.options(queue="reports").envelope())
+    await becomes(lambda: scene.has_messages("reports", 1))
+    await handle.cancel()
+    await becomes(lambda: scene.has_messages("reports", 0))
+    await scene.expect({DEPTH: 2, UNRECORDED: 0})
 
 
 @incident("A limit delays runs")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, nullcontext
 from dataclasses import dataclass, field
@@ -83,7 +84,7 @@ class Recording:
         try:
             async for _ in polling():
                 scrape = {series: value for process in self.processes for series, value in process.scrape().items()}
-                counts = {selector: _count_positive(scrape, *selector.split()) for selector in state}
+                counts = {selector: _count_positive(scrape, *shlex.split(selector)) for selector in state}
                 if counts == state:
                     self.stretch(scrape, minutes)
                     return
