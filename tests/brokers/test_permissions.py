@@ -18,6 +18,7 @@ import pytest
 from aiormq.exceptions import ChannelAccessRefused
 
 import actorjobs as aj
+from actorjobs._model.claims import NextAttempt
 from actorjobs._model.run import Outcome, RunState
 from actorjobs.errors import TopologyMismatch
 from tests.brokers.pools import Latch, notifier_of, quick, wait
@@ -251,6 +252,42 @@ async def test_unapplied_topology_is_reported_as_missing(
     with pytest.raises(TopologyMismatch, match=r"absent is missing.*topology apply"):
         async with aj.Runtime(broker=broker_url(node, "actorjobs-worker"), **options):
             pass
+
+
+@pytest.mark.parametrize("missing", ["q.spare", "rejected"])
+async def test_missing_queue_stops_only_its_own_consumer(
+    node: Node, options: dict[str, Any], without_declaring: None, missing: str
+) -> None:
+    async def apply_topology() -> None:
+        applied = await asyncio.to_thread(actorjobs, node, "actorjobs-admin", "topology", "apply", "-Q", "spare")
+        assert applied.returncode == 0, applied.stderr
+
+    async def publish_and_wait(queue: str) -> None:
+        async with aj.Producer(broker_url(node, "actorjobs-producer")) as producer:
+            await producer.dispatch(quick.options(queue=queue))
+        await becomes(lambda: worker.runs.list(queue=queue, state=RunState.SUCCEEDED))
+
+    await apply_topology()
+    options |= {"queues": {"work": 5, "spare": 5}}
+    async with aj.Runtime(broker=broker_url(node, "actorjobs-worker"), **options) as worker:
+        try:
+            async with await aio_pika.connect(at_vhost(node.url, "actorjobs")) as connection:
+                await (await connection.channel()).queue_delete(f"aj.v2:default:{missing}")
+            await node.ctl("close_all_connections", "--vhost", "actorjobs", "reconnect")
+            await publish_and_wait("work")
+            await until(lambda: any(f"{missing} is missing" in error for error in worker.health.values()))
+            assert "queue work" not in worker.health
+        finally:
+            await apply_topology()
+        await publish_and_wait("spare")
+        await until(lambda: not worker.health)
+
+
+async def test_dispatch_to_a_missing_queue_keeps_the_connection(client: aj.Runtime) -> None:
+    notifier = notifier_of(client)
+    notifier.notify("absent", [NextAttempt("absent", quick.name, "", 1)])
+    await until(lambda: "q.absent is missing" in client.health.get("broker publish", ""))
+    assert (notifier.stats.is_connected, notifier._publishing.connections) == (True, 1)
 
 
 async def test_denied_inspection_names_the_permission_to_grant(

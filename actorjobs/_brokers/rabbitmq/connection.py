@@ -399,6 +399,11 @@ class Session:
             return None
         return f"Unavailable for {self._clock.monotonic() - self._since:.0f} s: {self.last_error}"
 
+    @property
+    def is_first_attempt(self) -> bool:
+        """Whether `wait_for_first_attempt` is still waiting, and would raise an error."""
+        return not self._attempted.is_set()
+
     def __repr__(self) -> str:
         state = self.health
         if state is None:

@@ -40,7 +40,7 @@ from actorjobs._brokers.rabbitmq.declaration import Declarer
 from actorjobs._brokers.rabbitmq.topology import MAX_DELAY, Topology, delay_to_units
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.run import ID_LENGTH
-from actorjobs.errors import BrokerUnavailable
+from actorjobs.errors import BrokerUnavailable, TopologyMismatch
 
 logger = logging.getLogger("actorjobs.broker")
 
@@ -174,7 +174,6 @@ class Publisher:
         Raises:
             BrokerUnavailable: The connection was lost, or the channel was closed.
             ChannelRejected: The broker rejected a request.
-            TopologyMismatch: A work queue cannot be declared or used.
         """
         previous: AbstractChannel | None = None
         try:
@@ -238,12 +237,12 @@ class Publisher:
         self.is_blocked = False
 
     async def _try_declare(self, connection: Connection, queue: str) -> bool:
-        """Declare a work queue, without letting a queue limit affect the other queues."""
+        """Declare a work queue, without letting a failure affect the other queues."""
         if time.monotonic() < self._declare_at:
             return False
         try:
             await self._declarer.queue(connection, queue)
-        except BrokerLimitReached as error:
+        except (BrokerLimitReached, TopologyMismatch) as error:
             if self.last_error is None:
                 logger.warning("Queue %s: Cannot publish notifications: %s", queue, error)
             self._rejection = str(error)

@@ -279,15 +279,7 @@ class RabbitNotifier(Notifier):
 
     async def _consume(self, connection: Connection) -> None:
         """Consume each queue in its own task, until one task loses the connection."""
-        await self._declarer.shared(connection)
-        try:
-            await self._declarer.queue(connection, *self._consumers)
-        except BrokerLimitReached:  # The queues that exist can still be consumed.
-            for consumer in self._consumers.values():
-                try:
-                    await self._declarer.queue(connection, consumer.queue)
-                except BrokerLimitReached as error:
-                    self._report(consumer, error)
+        await self._declare_consumed(connection)
         logger.info("Connected to RabbitMQ %s at %s", connection.version, connection.host)
         self._consuming.ready()
         self.wake()  # Notifications may have been missed while disconnected.
@@ -299,6 +291,24 @@ class RabbitNotifier(Notifier):
             self._reconciler.watch_unconsumed(self._consumers),
             self._maintain_shared_queues(connection),
         )
+
+    async def _declare_consumed(self, connection: Connection) -> None:
+        """Declare the queues, and report each unusable work queue on its own consumer.
+
+        Raises:
+            TopologyMismatch: A resource is unusable, and the worker is still starting.
+        """
+        tolerated = () if self._consuming.is_first_attempt else (TopologyMismatch,)
+        with suppress(*tolerated):  # Consuming does not depend on the shared queues.
+            await self._declarer.shared(connection)
+        with suppress(BrokerLimitReached, *tolerated):
+            await self._declarer.queue(connection, *self._consumers)
+            return
+        for consumer in self._consumers.values():
+            try:
+                await self._declarer.queue(connection, consumer.queue)
+            except (BrokerLimitReached, TopologyMismatch) as error:
+                self._report(consumer, error)
 
     async def _maintain_shared_queues(self, connection: Connection) -> None:
         """Redeclare the shared queues periodically, in case they have been deleted."""
@@ -313,7 +323,7 @@ class RabbitNotifier(Notifier):
         In the meantime, the queue's runs are found by polling.
         """
         while True:
-            if consumer.last_error is not None and is_capacity_limit(consumer.last_error):
+            if consumer.last_error is not None:  # The queue may have been deleted.
                 is_declared = await self._redeclare(connection, consumer)
                 if not is_declared:
                     continue  # Consuming would replace the reason with "not found".
@@ -321,13 +331,13 @@ class RabbitNotifier(Notifier):
                 await consumer.consume(connection)
             except ChannelAccessRefused as error:
                 await self._back_off(consumer, error, MISMATCH_RETRY_DELAY)
-            except ChannelRejected as error:  # The queue may have been deleted.
+            except ChannelRejected as error:
                 await self._back_off(consumer, error, RETRY_DELAY)
-                await self._redeclare(connection, consumer)
 
     async def _redeclare(self, connection: Connection, consumer: QueueConsumer) -> bool:
         try:
-            await self._declarer.shared(connection)
+            with suppress(TopologyMismatch):
+                await self._declarer.shared(connection)
             await self._declarer.queue(connection, consumer.queue)
         except (TopologyMismatch, BrokerLimitReached) as error:
             await self._back_off(consumer, error, MISMATCH_RETRY_DELAY)
