@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from functools import partial
@@ -138,6 +138,8 @@ class Listener:
     owner: Callable[[], str | None] = lambda: None
     is_leader: Callable[[], bool] = lambda: False
     loads: Mapping[str, PoolLoad] = field(default_factory=dict[str, PoolLoad])
+    declared_queues: Collection[str] = ()
+    """The application's queues, including those that this worker does not consume."""
     has_free_slot: Callable[[str], bool] = lambda _queue: True
     is_running: Callable[[str], bool] = lambda _run_id: False
     running: Callable[[], Iterable[Claim]] = tuple

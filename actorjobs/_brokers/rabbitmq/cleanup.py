@@ -77,6 +77,18 @@ async def remove_notifications(connection: Connection, name: str) -> int:
     return max(found - 1, 0)
 
 
+async def keep_only_jobs(connection: Connection, name: str) -> int:
+    """Remove all of a work queue's notifications, and return the number of job messages found."""
+    jobs = 0
+    async with _scan(connection, name) as messages:
+        async for message in messages:
+            if parse_notification("", message) is None:
+                jobs += 1
+            else:
+                await _acknowledge(message)
+    return jobs
+
+
 async def is_full(connection: Connection, topology: Topology, queue: str) -> bool:
     """Probe an unconsumed work queue with a notification, then remove one if permitted."""
     probe = Notification(NextAttempt(queue, "", "", 0), runs=0)

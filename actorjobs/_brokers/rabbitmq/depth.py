@@ -13,6 +13,9 @@ notifications or of published jobs that have no run yet. To tell them apart, the
 first rotates through the queue and records the jobs. Whatever surplus remains is stale.
 No correction can lose a job, because the consumer records it before acknowledging it.
 
+In a queue without consumers or due runs, every notification is stale and would be
+reported as a published job. The leaders remove these notifications, and leave the jobs.
+
 A queue that a policy restricts is not corrected. See `policies.py`.
 """
 
@@ -103,6 +106,8 @@ class DepthReconciler:
         self._count_at: dict[str, float] = {}
         """The earliest time at which to count the runs again, by queue."""
         self._top_ups: dict[str, _TopUp] = {}
+        self._kept_jobs: dict[str, int] = {}
+        """The number of job messages that the last scan found, by unconsumed queue."""
         self._has_cleaned = False
 
     async def watch(self, consumer: QueueConsumer) -> None:
@@ -110,7 +115,7 @@ class DepthReconciler:
         await self._repeat(INTERVAL, partial(self._reconcile_consumed, consumer))
 
     async def watch_unconsumed(self, consumed: Collection[str]) -> None:
-        """As the leader, top up queues without consumers, so that autoscalers see them."""
+        """As the leader, correct queues without consumers, for autoscalers and alerts."""
         await self._repeat(2 * INTERVAL, partial(self._reconcile_unconsumed, consumed))
 
     async def _repeat(self, seconds: float, reconcile: Callable[[], Awaitable[None]]) -> None:
@@ -157,9 +162,8 @@ class DepthReconciler:
     async def _reconcile_unconsumed(self, consumed: Collection[str]) -> None:
         if not self._notifier.listener.is_leader():
             return
-        stored = await self._store.queues.list(count_waiting=False)
-        queues = {queue.name for queue in stored if queue.name not in consumed}
-        depths = await self._notifier.depths(queues)
+        queues = {*await self._store.queues.names(), *self._notifier.listener.declared_queues}
+        depths = await self._notifier.depths(queues.difference(consumed))
         has_unconsumed = any(depth.consumers == 0 for depth in depths.values())
         # Notifications may also have expired before this worker started.
         if has_unconsumed or not self._has_cleaned:
@@ -168,12 +172,25 @@ class DepthReconciler:
         for queue, depth in depths.items():
             if depth.consumers:
                 self._forget(queue)
+                self._kept_jobs.pop(queue, None)
                 continue
+            await self._remove_stale(queue, depth.messages)
             if not self._policies.is_restricted(queue):
                 await self._top_up(queue)
             if self._policies.is_restricted(queue):  # The top-up may have revealed a policy.
                 self._forget(queue)
                 await self._policies.drain(queue)
+
+    async def _remove_stale(self, queue: str, messages: int) -> None:
+        """Remove the notifications from a queue without consumers, unless a run is due."""
+        # Every scan counts toward a job's delivery limit, and the queue needs a worker anyway.
+        still_has_jobs = 0 < self._kept_jobs.get(queue, 0) <= messages
+        if still_has_jobs:
+            return
+        self._kept_jobs.pop(queue, None)
+        if messages and not await self._store.depth.list_due(queue, offset=0, limit=1):
+            self._forget(queue)  # The removal must not look like a lost top-up.
+            self._kept_jobs[queue] = await self._policies.keep_only_jobs(queue)
 
     async def _is_responsible(self, consumer: QueueConsumer) -> bool:
         """Return `True` if the pool has a backlog and this process holds the lease."""

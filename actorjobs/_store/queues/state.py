@@ -211,27 +211,37 @@ class QueueStore(Repository):
         may be millions of them.
         """
         context = self._context
-
-        def from_index(*columns: Any) -> Select[Any]:
-            query = select(*columns).where(runs.c.namespace == context.namespace)
-            return force_index(query, runs, "actorjobs_runs_due")
-
-        names: set[str] = set()
-        last = ""
-        next_queue = from_index(runs.c.queue).where(runs.c.queue > bindparam("last")).order_by(runs.c.queue).limit(1)
-        if context.dialect.syntax.seeks != "never":  # Without a partial index, this would read all finished runs.
-            next_queue = next_queue.where(as_indexed(WAITING_SQL))
-        while (last := str(connection.execute(next_queue, {"last": last}).scalar() or "")) and last not in names:
-            names.add(last)  # A corrupt name can repeat, which ends the loop and hides later names.
-        names.update(map(str, connection.scalars(select(queues.c.name).where(queues.c.namespace == context.namespace))))
-        due = from_index(runs.c.queue, func.count()).where(as_indexed(WAITING_SQL)).group_by(runs.c.queue)
-        due = due.where(runs.c.queue.in_(sorted(names)), runs.c.available_at <= context.now(connection))
+        names = self._find_names(connection)
+        due = self._select_from_index(runs.c.queue, func.count()).where(as_indexed(WAITING_SQL)).group_by(runs.c.queue)
+        due = due.where(runs.c.queue.in_(names), runs.c.available_at <= context.now(connection))
         plain = due.where(runs.c.partition_key == "", runs.c.priority.in_(range(PRIORITIES)))
         partitioned = due.where(runs.c.partition_key > "")
         counts: Counter[str] = Counter()
         for queue, count in map(tuple[Any, ...], connection.execute(union_all(plain, partitioned))):
             counts[str(queue)] += count
         return counts
+
+    @reads
+    def names(self, connection: Connection) -> Sequence[str]:
+        """Return the names of the queues that are declared or have waiting runs, without counting."""
+        return self._find_names(connection)
+
+    def _find_names(self, connection: Connection) -> Sequence[str]:
+        context = self._context
+        names: set[str] = set()
+        last = ""
+        next_queue = self._select_from_index(runs.c.queue).where(runs.c.queue > bindparam("last"))
+        next_queue = next_queue.order_by(runs.c.queue).limit(1)
+        if context.dialect.syntax.seeks != "never":  # Without a partial index, this would read all finished runs.
+            next_queue = next_queue.where(as_indexed(WAITING_SQL))
+        while (last := str(connection.execute(next_queue, {"last": last}).scalar() or "")) and last not in names:
+            names.add(last)  # A corrupt name can repeat, which ends the loop and hides later names.
+        names.update(map(str, connection.scalars(select(queues.c.name).where(queues.c.namespace == context.namespace))))
+        return sorted(names)
+
+    def _select_from_index(self, *columns: Any) -> Select[Any]:
+        query = select(*columns).where(runs.c.namespace == self._context.namespace)
+        return force_index(query, runs, "actorjobs_runs_due")
 
     def _count_by_queue(self, connection: Connection, *conditions: str, now: datetime) -> list[_Counts]:
         """Return the counts by queue, once per condition.

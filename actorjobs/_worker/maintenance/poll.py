@@ -49,6 +49,7 @@ class Poller:
             owner=lambda: self.lease.owner,
             is_leader=lambda: self.lease.is_leader,
             loads={pool.queue: pool.load for pool in self.pools},
+            declared_queues=self.services.registry.queue_names,
             has_free_slot=self._has_free_slot,
             is_running=running.__contains__,
             running=lambda: [attempt.claim for attempt in running.values()],
