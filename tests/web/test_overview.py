@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 import actorjobs as aj
-from actorjobs._store.records import WorkerMetadata
+from actorjobs._store.records import AttemptStats, WorkerMetadata
 from actorjobs._store.reports import WorkerInfo
 from actorjobs._store.schedules import build_declaration
+from actorjobs._store.schema.tables import DURATION_BUCKETS
 from actorjobs._support.clock import VirtualClock
 from actorjobs._worker.recovery.lock_file import new_worker
 from actorjobs.web import Dashboard
@@ -142,8 +143,11 @@ async def test_unknown_job_leads_the_issue_of_a_late_queue(sqlite_url: str, cloc
     async with aj.Runtime(store=sqlite_url, jobs=[sleep], clock=clock, grace=0) as runtime:
         if is_busy:
             await sleep.dispatch()
+        success = AttemptStats(succeeded=1, within=[0] * (len(DURATION_BUCKETS) + 1))
+        await runtime.store.statistics.add({("orders", sleep.name): success})
         await clock.advance(minutes=3)
         page = await render(runtime)
     assert list_issues(page) == ["Queue orders"]
     assert f"has the job {order.name}" in re.sub(r"<details.*?</details>", "", page, flags=re.DOTALL)
     assert ("Queue orders is behind" in page) is is_busy
+    assert bool(re.search(r'drain">\s*\d', page)) is is_busy

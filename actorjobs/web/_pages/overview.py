@@ -143,7 +143,8 @@ async def build_queue_rows(ctx: RequestContext) -> list[QueueRow]:
         throughput = _compute_throughput(stats[name], now)
         is_paused = name in settings and settings[name].is_paused
         slots = sum(metadata.queues[name] for metadata in active_metadata(workers, name))
-        is_draining = slots > 0 and throughput > 0 and counts.ready > 0 and not is_paused
+        is_stalled = counts.oldest_age > LATE_SECONDS and not counts.running
+        is_draining = slots > 0 and throughput > 0 and counts.ready > 0 and not (is_paused or is_stalled)
         rows.append(
             QueueRow(
                 name=name,
