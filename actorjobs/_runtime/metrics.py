@@ -40,9 +40,10 @@ BACKOFF_FACTOR = 20.0
 This keeps the counting from slowing down the store.
 """
 WRITE_PROBE_SECONDS = 10.0
-"""The interval between checks that the runs table is writable, for the database alert.
+"""The interval between checks that a run can be inserted, for the database alert.
 
-An idle worker would otherwise report no error while a lock blocks every dispatch.
+An idle worker would otherwise report no error while a lock or a full disk stops every
+dispatch.
 """
 STALE_SECONDS = 45.0
 """Seconds by which a backlog count may be overdue before it is no longer reported."""
@@ -84,7 +85,7 @@ class RuntimeMetrics(Subscriber):
         return (
             MaintenanceTask(name="backlog", interval=BACKLOG_SECONDS, run=self._backlog.count),
             MaintenanceTask(name="overdue retention", interval=RETENTION_INTERVAL, run=self._measure_retention),
-            MaintenanceTask(name="write probe", interval=WRITE_PROBE_SECONDS, run=self._store.check_commit),
+            MaintenanceTask(name="write probe", interval=WRITE_PROBE_SECONDS, run=self._store.dispatches.probe),
         )
 
     async def _measure_retention(self) -> float | None:

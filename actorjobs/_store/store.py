@@ -13,8 +13,6 @@ from contextlib import AbstractAsyncContextManager
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Protocol
 
-from sqlalchemy import delete, false
-
 from actorjobs._jobs.partitions import Partitions
 from actorjobs._store.backends.external import ExternalDatabase
 from actorjobs._store.backends.registry import get_backend, open_database
@@ -23,7 +21,6 @@ from actorjobs._store.engine.dispatches import Dispatches
 from actorjobs._store.lazy_admission import LazyAdmission
 from actorjobs._store.records import Notification
 from actorjobs._store.schema.comparison import find_unbuilt_indexes
-from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database, OnError, build_topic
 from actorjobs._store.sql.diagnostics import FileInfo, ServerInfo
@@ -287,10 +284,6 @@ class Store:
     async def now(self) -> datetime:
         """Return the current time on the clock that the store uses for runs."""
         return await self._database.read(self._context.now)
-
-    async def check_commit(self) -> None:
-        """Commit a write that changes no run, which waits for table locks and any synchronous standby."""
-        await self._database.write(lambda connection: connection.execute(delete(runs).where(false())))
 
     def rotator(self, *, decrypt: bool, dry_run: bool) -> Rotator:
         """Create the rotator for `Runtime.rotate_keys`.

@@ -92,7 +92,7 @@ class JobRecorder:
                     raise
                 # Application code often fails because its own queries do. This call then raises too, and
                 # the message waits instead of being rejected.
-                await self._store.check_commit()
+                await self._store.dispatches.probe()
                 if number == MAX_TRIES:
                     raise
                 await self._clock.sleep(RETRY_DELAY)

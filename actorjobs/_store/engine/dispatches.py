@@ -11,10 +11,10 @@ from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 from functools import partial
 
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection, insert, select
 
 from actorjobs._jobs.dispatch.envelopes import shared_views
-from actorjobs._model.run import Accepted, Envelope, has_exclusive_key
+from actorjobs._model.run import Accepted, Envelope, RunState, has_exclusive_key, new_id
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreContext, delete_runs
 from actorjobs._store.engine.extensions import AdmissionPolicy
@@ -70,6 +70,26 @@ class Dispatches:
             if not self._admission.is_needed(envelopes):
                 raise
             return [await self._retry_individually(envelope) for envelope in envelopes]
+
+    async def probe(self) -> None:
+        """Check that a dispatch could commit, by inserting a row and rolling back to a savepoint.
+
+        Only a real insert needs free space, as well as the table lock and any synchronous standby.
+
+        Raises:
+            StoreUnavailable: The database is unreachable, read-only, full, or locked.
+        """
+
+        def work(connection: Connection) -> None:
+            now = self._context.now(connection)
+            # Without a namespace, the dead index entries stay out of the ranges that workers scan.
+            row = {"id": new_id(), "namespace": "", "job": "", "queue": "", "payload": "", "state": RunState.QUEUED}
+            statement = insert(runs).values(**row, priority=0, max_attempts=1, inserted_at=now, available_at=now)
+            savepoint = connection.begin_nested()
+            connection.execute(statement)
+            savepoint.rollback()
+
+        await self._context.database.write(work)
 
     def _can_notify(self, envelopes: Sequence[Envelope]) -> bool:
         """Return whether the envelopes are one plain, due run whose commit can notify the workers."""

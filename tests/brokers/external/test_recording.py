@@ -19,7 +19,7 @@ from actorjobs._brokers.rabbitmq.consumer import QueueConsumer
 from actorjobs._brokers.rabbitmq.notifier import RabbitNotifier
 from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._runtime.external import recorder
-from actorjobs._store.store import Store
+from actorjobs._store.engine.dispatches import Dispatches
 from tests.brokers.external.support import Broker, get_headers, wait_until_finished, wait_until_recorded
 from tests.brokers.pools import notifier_of, wait
 from tests.store.databases import lock_runs_table
@@ -238,17 +238,17 @@ async def test_job_waits_while_the_runs_table_is_locked(
         await worker.runs.counts()
         return await call_next(envelope)
 
-    async def check_briefly(store: Store) -> None:
+    async def probe_briefly(dispatches: Dispatches) -> None:
         try:
-            await asyncio.wait_for(check_commit(store), 1)
+            await asyncio.wait_for(probe(dispatches), 1)
         except TimeoutError:
             raise aj.StoreUnavailable("The store timed out.") from None
 
     def is_decided() -> bool:
         return "job messages" in worker.health or notifier_of(worker).stats.external_jobs["rejected"] > 0
 
-    check_commit = Store.check_commit
-    monkeypatch.setattr(Store, "check_commit", check_briefly)
+    probe = Dispatches.probe
+    monkeypatch.setattr(Dispatches, "probe", probe_briefly)
     monkeypatch.setattr(recorder, "RECORD_TIMEOUT", 0.1)
     middleware = [count_runs] if waiter == "middleware" else []
     async with broker.runtime(store=any_url, dispatch_middleware=middleware) as worker:

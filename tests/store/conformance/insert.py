@@ -8,10 +8,12 @@ from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
 
 import pytest
+from sqlalchemy import select
 
 from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._model.run import Accepted, Run, RunState, new_id, new_traceparent
 from actorjobs._model.work_key import derive_run_key
+from actorjobs._store.schema.tables import runs
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, InvalidOption, PayloadInvalid
@@ -35,6 +37,12 @@ TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 
 class Accepting(StoreFixtures):
+    @pytest.mark.core
+    async def test_probe_leaves_no_row(self, store: Store) -> None:
+        await store.dispatches.probe()
+        query = select(runs.c.id).where(runs.c.job == "")
+        assert await store._database.read(lambda connection: connection.scalar(query)) is None
+
     @pytest.mark.core
     async def test_insert_results_are_ordered_and_flag_existing_runs(self, store: Store) -> None:
         first = envelope()

@@ -20,7 +20,7 @@ from sqlalchemy import make_url, update
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq.subscription import Subscription
 from actorjobs._runtime.session import PoolsFailing
-from actorjobs._store.schema.tables import metadata, runs
+from actorjobs._store.schema.tables import runs
 from tests.brokers.pools import notifier_of
 from tests.store.databases import lock_runs_table
 from tests.support.rabbitmq.proxy import Proxy
@@ -170,12 +170,12 @@ async def read_only_database(scene: Scene) -> None:
 
 @incident("The database's disk is full", DATABASE_PAGE, worker_counts=(1, 5))
 async def full_disk(scene: Scene) -> None:
-    """Fail like a full disk, on which a statement succeeds if it changes no row."""
-    change = "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';"
-    for table in metadata.tables:
-        change += f"CREATE TRIGGER fail BEFORE INSERT OR UPDATE ON {table} FOR EACH ROW EXECUTE FUNCTION fail();"
+    """Fail like a full PostgreSQL tablespace, where heartbeats still fit in their pages."""
+    change = f"""
+        CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
+        CREATE TRIGGER fail BEFORE INSERT ON {runs.name} FOR EACH ROW EXECUTE FUNCTION fail()"""
     await scene.alter_database(change, undo="DROP FUNCTION fail CASCADE")
-    await scene.expect_failing("heartbeat")
+    await scene.expect_failing("write probe")
 
 
 @incident("The runs table is locked", DATABASE_PAGE, worker_counts=(1, 5))
