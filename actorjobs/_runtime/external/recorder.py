@@ -128,6 +128,7 @@ class JobRecorder:
                 await guard_cancellation(accepting)
         except Exception as error:
             if is_waiting_for_store and not isinstance(error, StoreUnavailable | Canceled):
+                await self._store.dispatches.probe()  # If the store is still failing, this error names the cause.
                 raise StoreUnavailable("The store is unavailable, locked, or too slow to commit the run.") from error
             raise
 
