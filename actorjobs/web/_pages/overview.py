@@ -144,7 +144,8 @@ async def build_queue_rows(ctx: RequestContext) -> list[QueueRow]:
         throughput = _compute_throughput(stats[name], now)
         is_paused = name in settings and settings[name].is_paused
         slots = sum(metadata.queues[name] for metadata in active_metadata(workers, name))
-        is_draining = slots > 0 and throughput > 0 and counts.ready > 0 and not is_paused
+        is_stalled = counts.oldest_age > LATE_SECONDS and not counts.running
+        is_draining = slots > 0 and throughput > 0 and counts.ready > 0 and not (is_paused or is_stalled)
         rows.append(
             QueueRow(
                 name=name,
@@ -241,12 +242,20 @@ async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIt
             yield _build_paused_queue_alert(row, pauses, ctx)
     async for alert in _find_dead_letter_alerts(ctx):
         yield alert
+    findings = [
+        _build_finding_alert(finding, ctx)
+        for finding in await ctx.state.cache.recent("findings", ctx.runtime.diagnose)
+        if finding.level != "ok" and not isinstance(finding, AlertFinding)
+    ]
     for row in rows:
         if row.is_late and not row.is_paused and row.slots:
-            estimate = f" Estimated time to drain: {format_duration(row.time_to_drain)}." if row.time_to_drain else ""
-            title = f"Queue {row.name} is behind"
-            text = _describe_backlog([row]) + estimate
-            yield Alert("warn", "scheduled", title, text, ctx.render.url("/queues"), cause=f"queue {row.name}")
+            backlog = _build_backlog_alert(row, ctx)
+            obstacles = [alert for alert in findings if alert.cause == backlog.cause]
+            for alert in obstacles:  # The cause leads the issue, ahead of its symptom.
+                findings.remove(alert)
+                yield alert
+            if row.counts.running or not obstacles:
+                yield backlog
     for schedule in await ctx.data.schedules():
         if schedule.state is ScheduleState.PAUSED:
             missed = f"It has missed {plural(schedule.missed, 'run')}. " if schedule.missed else ""
@@ -263,9 +272,8 @@ async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIt
         elif schedule.last_error:
             title = f"Schedule {schedule.name} failed to dispatch a run"
             yield Alert("bad", "schedules", title, schedule.last_error, ctx.render.url("/schedules"))
-    for finding in await ctx.state.cache.recent("findings", ctx.runtime.diagnose):
-        if finding.level != "ok" and not isinstance(finding, AlertFinding):
-            yield _build_finding_alert(finding, ctx)
+    for alert in findings:
+        yield alert
 
 
 def _merge_by_cause(alerts: Sequence[Alert]) -> list[Alert]:
@@ -312,6 +320,14 @@ def _build_finding_alert(finding: Finding, ctx: RequestContext) -> Alert:
         href=ctx.render.url(page),
         cause=cause,
     )
+
+
+def _build_backlog_alert(row: QueueRow, ctx: RequestContext) -> Alert:
+    title = f"Queue {row.name} is behind"
+    text = _describe_backlog([row])
+    if row.time_to_drain:
+        text += f" Estimated time to drain: {format_duration(row.time_to_drain)}."
+    return Alert("warn", "scheduled", title, text, ctx.render.url("/queues"), cause=f"queue {row.name}")
 
 
 def _build_paused_queue_alert(row: QueueRow, pauses: Sequence[AuditEntry], ctx: RequestContext) -> Alert:
