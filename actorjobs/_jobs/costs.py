@@ -22,8 +22,9 @@ def check_cost(job: str, rate: Rate, cost: object) -> None:
     if type(cost) is not int or not 0 <= cost <= rate.limit:
         received = f"{cost:,}" if type(cost) is int else f"a value of type {type(cost).__name__}"
         raise PayloadInvalid(
-            f"Expected {_get_name(rate)!r}, the cost of {job}, to be an integer from 0 to its limit of "
-            f"{rate.limit:,}, got {received}. Correct the value, split the work into several runs, or raise the limit."
+            f"Expected {_get_name(rate)!r}, the cost of {job}, to be an integer from 0 to its declared "
+            f"limit of {rate.limit:,}, got {received}. Correct the value, split the work into several runs, or raise "
+            "the limit in the code. An operator's override does not apply here."
         )
 
 

@@ -161,6 +161,46 @@ async def test_canceling_an_expensive_run_releases_the_runs_behind_it(
     assert calls.minutes == {"a": 0, "c": 0}
 
 
+async def test_paused_run_does_not_hold_back_a_shared_budget(
+    make_runtime: MakeRuntime, every_url: str, clock: aj.VirtualClock, calls: Calls
+) -> None:
+    job = calls.job()
+    async with make_runtime(job, store=every_url, clock=clock) as runtime:
+        for name, tokens, tenant in [("a", 50, "acme"), ("b", 90, "globex"), ("c", 10, "acme")]:
+            await job.options(tenant=tenant).dispatch(name, tokens)
+        await clock.advance(5)
+        await runtime.limits.pause("tenant=globex")
+        await clock.advance(5)
+    assert calls.minutes == {"a": 0, "c": 0}
+
+
+@pytest.mark.parametrize("cost", [1, 2, "output"])
+async def test_deploy_that_lowers_the_cost_releases_a_waiting_run(
+    make_runtime: MakeRuntime, clock: aj.VirtualClock, calls: Calls, cost: int | str
+) -> None:
+    old = calls.job()
+    async with make_runtime(old, clock=clock):
+        await old.dispatch("a", 50)
+        await old.dispatch("b", 90)
+        await clock.advance(5)
+    async with make_runtime(calls.job(aj.Rate(100, per=60, cost=cost, key="tokens")), clock=clock):
+        await clock.advance(5)
+    assert calls.minutes == {"a": 0, "b": 0}
+
+
+async def test_operators_limit_on_a_tenant_does_not_replace_its_budget(
+    make_runtime: MakeRuntime, clock: aj.VirtualClock, calls: Calls
+) -> None:
+    job = calls.job(aj.Rate(100, per=60, cost="tokens", by="tenant"))
+    async with make_runtime(job, clock=clock) as runtime:
+        await runtime.limits.set("tenant=acme", rate=5, per=1)
+        await clock.advance(2)
+        for name in "ab":
+            await job.options(tenant="acme").dispatch(name)
+        await clock.advance(minutes=2)
+    assert calls.minutes == {"a": 0, "b": 1}
+
+
 @pytest.mark.parametrize("options", [{}, {"delay": 5}])
 @pytest.mark.parametrize("tokens", [-1, 101, 1.5, True, None, "5"])
 async def test_invalid_cost_is_refused(make_runtime: MakeRuntime, tokens: object, options: dict[str, Any]) -> None:

@@ -184,7 +184,8 @@ class Rate(Limit):
                 of a payload field that has it. A dispatch with any other value in that
                 field raises `PayloadInvalid`. Durable and chunked jobs cannot have a cost.
             by: A selector that gives each value its own limit.
-            key: A name for sharing the limit between jobs.
+            key: A name for sharing the limit between jobs. With a cost and `by="tenant"`,
+                it defaults to `"tenant-units"`.
 
         Raises:
             InvalidOption: An argument has the wrong type or is out of range.
@@ -195,6 +196,8 @@ class Rate(Limit):
             per=seconds(per, "per", low=0.01, high=MAX_PERIOD),
             cost=normalize_name(cost) if isinstance(cost, str) else check_integer(cost, "cost", low=0, high=limit),
         )
+        if key is None and cost != 1 and field_names(by) == ("tenant",):
+            key = "tenant-units"  # The key `tenant` is for an operator's limits on all runs of a tenant.
         self._set_key(key, by)
 
     @property

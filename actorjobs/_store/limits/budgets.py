@@ -13,9 +13,10 @@ from dataclasses import dataclass
 
 from sqlalchemy import ColumnElement, Connection, func, select
 
-from actorjobs._jobs.partition_key import PartitionKey, Placement
+from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.claims import Claim
 from actorjobs._store.limits.limiter import Limiter
+from actorjobs._store.limits.statements import CostRow
 from actorjobs._store.schema.tables import WAITING_SQL, as_indexed, runs
 
 
@@ -26,8 +27,10 @@ class Budgets:
         weighted = {key for text in partition_keys for key, _ in PartitionKey.parse(text).weighted}
         self._limiters = {key: limiters[key] for key in weighted if key in limiters and limiters[key].rule.rate}
         self.remaining = {key: limiter.budget for key, limiter in self._limiters.items()}
-        self.placements: dict[str, Placement] = {}
-        """The stored placement of each candidate in a weighted partition, by run ID."""
+        self.rows: dict[str, CostRow] = {}
+        """The candidates in weighted partitions, by run ID."""
+        self.waiting: list[CostRow] = []
+        """The first run of each weighted partition that could not be afforded."""
         self.holders: dict[str, str] = {}
         """The partition of the run that holds back each key."""
         self.shortfalls: dict[str, int] = {}
@@ -43,10 +46,10 @@ class Budgets:
         keys = [key for key in parsed.limit_keys if key in self.remaining]
         if partition_key in self._stopped or any(key in self.holders for key in keys):
             return False
-        stored = self.placements.get(run_id, Placement())
-        if parsed.weighted and stored.partition_key != partition_key:
+        row = self.rows.get(run_id)
+        if parsed.weighted and (row is None or row.partition_key != partition_key):
             return False  # Another transaction has locked or moved the run.
-        declared = parsed.read_costs(stored.costs)
+        declared = {} if row is None else parsed.read_costs(row.costs)
         costs = {key: self._limiters[key].cap(declared.get(key, 1)) for key in keys}
         short = [key for key in keys if costs[key] > self.remaining[key]]
         if not short:
@@ -55,6 +58,8 @@ class Budgets:
             self._spent[run_id] = costs
             return True
         self._stopped.add(partition_key)
+        if row is not None:
+            self.waiting.append(row)
         for key in short:
             self.shortfalls[key] = min(costs[key], self.shortfalls.get(key, costs[key]))
         if len(short) == 1:  # Otherwise, one customer's empty budget could stall a budget that all of them share.
@@ -65,7 +70,7 @@ class Budgets:
         """Return the units that the runs of weighted partitions have spent, by partition key and limit key."""
         units: Counter[tuple[str, str]] = Counter()
         for claim in claims:
-            if claim.run_id in self.placements:
+            if claim.run_id in self.rows:
                 for key, cost in self._spent[claim.run_id].items():
                     units[claim.partition_key, key] += cost
         return units

@@ -362,7 +362,7 @@ class PartitionClaimer:
         candidates = self._read_ahead(scan, free)
         if scan.budgets:
             weighted = [run_id for key, ids in candidates.items() if PartitionKey.parse(key).weighted for run_id in ids]
-            scan.budgets.placements = self._sql.lock_costs(scan.connection, weighted)
+            scan.budgets.rows = self._sql.lock_costs(scan.connection, weighted)
         choice = choose(candidates, capacity, scan.queue.fairness, scan.budgets)
         scan.queue.fairness.record(choice)
         if scan.budgets:
@@ -399,7 +399,8 @@ class PartitionClaimer:
         self.ordering.start(scan.connection, kept)
         self._count_starts(scan, kept, locked)
         self._locks.save(scan.connection, locked)
-        if claims and not kept:
+        has_moved = self._move_stale_waiting(scan)
+        if not kept and (claims or has_moved):
             return ClaimResult(claims=(), next_due=0.0)
         scan.queue.cursor.record(kept)
         if kept or scan.request.poison_candidates:
@@ -455,6 +456,23 @@ class PartitionClaimer:
         self._assign_partitions(scan, {partition_key for partition_key, *_ in stale})
         self._assign_partitions(scan)
         return [claim for claim in claims if claim.run_id not in moved]
+
+    def _move_stale_waiting(self, scan: _Scan) -> bool:
+        """Reassign the runs that wait for a budget although their limits changed, and return whether there were any.
+
+        They are not claimed, so `_release_misplaced` never sees them.
+        """
+        is_current = self._context.partitions.is_current
+        waiting = scan.budgets.waiting if scan.budgets else ()
+        stale = {
+            row.partition_key
+            for row in waiting
+            if not is_current(row.partition_key, row.job, scan.request.queue, row.tenant or None)
+        }
+        if not stale:
+            return False
+        self._adopt_overrides(scan.connection)
+        return self._assign_partitions(scan, stale)
 
     def _apply_operator_keys(self, scan: _Scan, claims: Sequence[Claim], jobs: Collection[str]) -> Sequence[Claim]:
         """Release the runs of these jobs that lack a key which an operator has limited, and return the rest.

@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, NamedTuple
 import orjson
 from sqlalchemy import Connection, TextClause
 
-from actorjobs._jobs.partition_key import END_OF_PARKED, PARKED, SEPARATOR, PartitionKey, Placement, has_order_value
+from actorjobs._jobs.partition_key import END_OF_PARKED, PARKED, SEPARATOR, PartitionKey, has_order_value
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
@@ -138,6 +138,15 @@ class ChunkRow(NamedTuple):
     length: int
 
 
+class CostRow(NamedTuple):
+    """A due run in a weighted partition."""
+
+    partition_key: str
+    costs: str | None
+    job: str
+    tenant: str
+
+
 class SolePartition(NamedTuple):
     """The only partition of a queue that has due runs, with no limits other than concurrency."""
 
@@ -225,7 +234,7 @@ ORDER BY priority, available_at LIMIT {opaque(":each_most", "int")} {skipping}""
             f"SELECT id, available_at, lost_attempts FROM actorjobs_runs WHERE {syntax.in_ids}"
         )
         self._lock_costs = self._text(
-            f"SELECT id, partition_key, costs FROM actorjobs_runs WHERE {syntax.in_ids} {skipping}"
+            f"SELECT id, partition_key, costs, job, tenant FROM actorjobs_runs WHERE {syntax.in_ids} {skipping}"
         )
         self._poisoned = self._text(f"""
 SELECT partition_key, id FROM actorjobs_runs {syntax.index_hint.format("actorjobs_runs_poison")}
@@ -434,10 +443,10 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
         rows = connection.execute(self._due_times, {"ids": self._syntax.pack_ids(run_ids)}) if run_ids else ()
         return {read_id(row[0]): self._syntax.to_datetime(row[1]) for row in rows if not row[2]}
 
-    def lock_costs(self, connection: Connection, run_ids: Sequence[str]) -> dict[str, Placement]:
+    def lock_costs(self, connection: Connection, run_ids: Sequence[str]) -> dict[str, CostRow]:
         """Lock runs, so that their costs cannot change before the claim. Locked runs are skipped."""
         rows = connection.execute(self._lock_costs, {"ids": self._syntax.pack_ids(run_ids)}) if run_ids else ()
-        return {read_id(row[0]): Placement(row[1], row[2]) for row in rows}
+        return {read_id(row[0]): CostRow(*row[1:]) for row in rows}
 
     def set_costs(self, connection: Connection, costs: Mapping[str, str]) -> None:
         """Update the `costs` column of locked runs, given by run ID."""
