@@ -39,6 +39,7 @@ from actorjobs._jobs.policy import Action
 from actorjobs._model.journal import MessageRecord, RunKey, StepRecord, check_run_id
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, UNFINISHED, WAITING
 from actorjobs._model.logs import LogLine
+from actorjobs._model.merging import find_merge_target
 from actorjobs._model.principal import principal_name
 from actorjobs._model.retry import find_deadline_start
 from actorjobs._model.run import (
@@ -55,7 +56,6 @@ from actorjobs._model.run import (
 from actorjobs._model.streams import StreamEntry, parse_after
 from actorjobs._model.tracestate import Member, with_member
 from actorjobs._model.transaction import Transaction
-from actorjobs._model.unique_digest import DUPLICATE_REASON
 from actorjobs._store.durable.rewind import ReplayRefused
 from actorjobs._store.records import RunSummary
 from actorjobs._store.reports import RunCounts, RunPage
@@ -388,7 +388,7 @@ class Runs:
         """
         reason = check_string(reason, "reason")
         before = await self._store.runs.get(run_id)
-        if _was_merged_after_commit(before):
+        if find_merge_target(before) is not None:
             run_id = await self._store.dependencies.find_current(before.id)
             before = await self._store.runs.get(run_id)
         await self._guard.require_on("cancel", before)
@@ -1178,9 +1178,3 @@ async def filter_page(
         is_full = len(page) >= min(limit + 1, MAX_PAGE_SIZE)
         if cursor is None or not is_full or time.monotonic() - started > MAX_FILL_SECONDS:
             return RunPage(runs=visible, cursor=cursor)
-
-
-def _was_merged_after_commit(run: Run) -> bool:
-    """Return `True` if a deferred run has joined a duplicate, which its dispatch would otherwise have returned."""
-    was_deferred = "timing" in (run.uniqueness_config or {})
-    return was_deferred and run.replayed_as is not None and (run.reason or "").startswith(DUPLICATE_REASON)

@@ -10,8 +10,6 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 HASH_LENGTH: Final = 40
-DUPLICATE_REASON: Final = "duplicate of run"
-"""The start of the reason of a run that was canceled because another run held its key."""
 
 
 class DigestKind(StrEnum):

@@ -278,6 +278,18 @@ async def test_canceling_a_merged_run_cancels_the_run_that_it_joined(
     assert saved == []
 
 
+async def test_stream_follows_the_merge(any_url: str, clock: aj.VirtualClock) -> None:
+    @aj.job("deferred:stream", unique=LATEST)
+    async def stream(ctx: aj.JobContext, text: str, key: int = 1) -> None:
+        await ctx.write_stream(text)
+
+    async with aj.Runtime(store=any_url, jobs=[stream], clock=clock) as runtime:
+        await stream.options(delay=60).dispatch("old")
+        merged = await dispatch_in_transaction(runtime, stream.envelope("new"))
+        await clock.advance(5)
+        assert [entry.value async for entry in merged.read_stream()] == ["new"]
+
+
 async def test_merged_run_is_not_retried(client: aj.Runtime) -> None:
     holder = await save.dispatch("old")
     merged = await leave_deferred(client, save.envelope("new"))

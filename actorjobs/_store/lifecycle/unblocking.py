@@ -26,8 +26,8 @@ from actorjobs._codec.encryption import is_encrypted
 from actorjobs._jobs.versions.links import merge_result
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lifecycle import is_result_rejected
+from actorjobs._model.merging import DUPLICATE_REASON
 from actorjobs._model.run import BatchState, RunState, is_run_id
-from actorjobs._model.unique_digest import DUPLICATE_REASON
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.dependencies.batches import (
     BatchAction,

@@ -10,6 +10,7 @@ from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.group_commit import group_calls
 from actorjobs._engine.results import Results
 from actorjobs._model.lifecycle import TERMINAL
+from actorjobs._model.merging import find_merge_target, is_deferred
 from actorjobs._model.run import Run, RunState
 from actorjobs._model.streams import Segment, StreamEntry, without_retracted
 from actorjobs._store.store import Store
@@ -41,10 +42,17 @@ class StreamReader:
     async def read(self, run_id: str, after: int | None) -> AsyncIterator[StreamEntry]:
         """Yield the entries after an ID until the run has finished."""
         run = await self._get_run(run_id)
+        async for entry in self._read_own(run, after):
+            yield entry
+        if is_deferred(run) and (target_id := find_merge_target(await self._get_run(run_id))):
+            async for entry in self._read_own(await self._get_run(target_id), after):
+                yield entry
+
+    async def _read_own(self, run: Run, after: int | None) -> AsyncIterator[StreamEntry]:
         is_late = after is None and run.state in TERMINAL
         after = after or 0
         if is_late:
-            stored = await self._read_stored(run_id)
+            stored = await self._read_stored(run.id)
             for entry in without_retracted(stored):
                 yield entry
             after = stored[-1].id if stored else 0

@@ -1,0 +1,24 @@
+"""Recognize the runs of `tx=` dispatches that join a duplicate after their commit.
+
+Any other dispatch returns the duplicate itself, so callers that hold the ID of such a run
+are redirected to it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from actorjobs._model.run import Run
+
+DUPLICATE_REASON: Final = "duplicate of run"
+"""The start of the reason of a run that was canceled because another run held its key."""
+
+
+def is_deferred(run: Run) -> bool:
+    """Return `True` if the run was deferred and has not acquired its unique key."""
+    return "timing" in (run.uniqueness_config or {})
+
+
+def find_merge_target(run: Run) -> str | None:
+    """Return the ID of the run that a deferred run has joined, if any."""
+    return run.replayed_as if is_deferred(run) and (run.reason or "").startswith(DUPLICATE_REASON) else None
