@@ -6,6 +6,7 @@ from functools import partial
 
 from actorjobs._engine.extensions import Authorizer
 from actorjobs._engine.services import Services
+from actorjobs._jobs.dispatch.routing import inherited_fields
 from actorjobs._model.run import Envelope, parse_batch_id
 
 
@@ -20,8 +21,11 @@ async def _authorize(services: Services, envelope: Envelope) -> None:
     store = services.store
     await guard.enqueue(envelope)
     ids = [dependency.id for dependency in envelope.after]
-    if ids:
-        for run in await store.runs.get_existing(ids):
+    run_ids = list(ids)
+    if envelope.parent is not None and envelope.parent != inherited_fields().get("parent"):  # It was set by hand.
+        run_ids.append(envelope.parent)
+    if run_ids:
+        for run in await store.runs.get_existing(run_ids):
             await guard.require_on("read", run)
     if envelope.batch is not None:
         ids.append(parse_batch_id(envelope.batch))

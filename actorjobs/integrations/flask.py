@@ -182,8 +182,10 @@ class ActorJobs:
 
 def _keep_tenant(name: str | None, response: Response) -> Response:
     """Apply a request's tenant to the code that the server calls after the view has returned."""
-    if response.is_streamed and not response.direct_passthrough:
-        body = response.response
+    body = response.response
+    # A server can only use `sendfile` if it gets its own file wrapper back.
+    is_file = response.direct_passthrough and any(hasattr(body, name) for name in ("file", "filelike", "fileno"))
+    if response.is_streamed and not is_file:
         response.response = ClosingIterator(_stream_as(name, body), getattr(body, "close", None))
     vars(response)["close"] = request_tenant(name)(response.close)  # This calls the `call_on_close` functions.
     return response

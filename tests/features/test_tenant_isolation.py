@@ -427,6 +427,26 @@ async def test_handler_is_its_tenant_or_else_an_operator(make_runtime: MakeRunti
             assert await runtime.perform_envelope(reader.envelope(target.id, None)) is True
 
 
+async def test_run_cannot_name_another_tenants_run_as_its_parent(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(work, policy=aj.TenantIsolation()).client() as runtime:
+        parent = await work.options(tenant="globex").dispatch()
+        with aj.tenant("acme"), pytest.raises(PolicyDenied):
+            await runtime.dispatch(work.envelope().model_copy(update={"parent": parent.id}))
+
+
+@aj.job("isolation:fan-out", isolation="process")
+async def fan_out() -> None:
+    with aj.tenant("acme"):
+        await work.dispatch()
+
+
+async def test_isolated_operator_dispatches_a_child_for_a_tenant(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(work, fan_out, policy=aj.TenantIsolation()) as runtime:
+        handle = await fan_out.dispatch()
+        await handle.result(timeout=60)
+        assert [run.parent for run in await runtime.runs.list(tenant="acme")] == [handle.id]
+
+
 async def test_query_is_not_limited_if_the_policy_allows_it(make_runtime: MakeRuntime) -> None:
     class SupportReadsEverything(aj.TenantIsolation):
         def allows(self, access: aj.types.Access, /) -> bool:

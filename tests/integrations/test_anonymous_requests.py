@@ -214,6 +214,8 @@ async def test_flask(probe: Probe) -> None:
     def view() -> flask.Response:
         probe.read_sync("view")
         body = flask.stream_with_context(stream()) if "context" in flask.request.args else stream()
+        if "passthrough" in flask.request.args:
+            return flask.Response((chunk.encode() for chunk in body), direct_passthrough=True)
         response = flask.Response(body)
         response.call_on_close(lambda: probe.read_sync("close"))
         return response
@@ -227,6 +229,8 @@ async def test_flask(probe: Probe) -> None:
         for path in ("/?", "/?context=1&"):
             await asyncio.to_thread(send, path + query(caller))
             await probe.check(caller, "view", "body", "close")
+        await asyncio.to_thread(send, "/?passthrough=1&" + query(caller))
+        await probe.check(caller, "view", "body")
 
 
 async def test_dashboard_caches_results_per_tenant() -> None:
