@@ -231,6 +231,10 @@ class Runtime(DispatchMixin, Dispatcher):
                 "Expected encryption to be a Keys instance, such as Keys(new_key, old_key), "
                 f"got {describe(encryption)}."
             )
+        if not isinstance(defaults, JobDefaults | None):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise InvalidOption(
+                f"Expected defaults to be a JobDefaults, such as JobDefaults(timeout=60), got {describe(defaults)}."
+            )
         self._registry = Registry(queues, defaults)
         self._registry.add(jobs)
         hooks = Hooks(

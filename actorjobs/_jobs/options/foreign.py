@@ -32,6 +32,7 @@ FOREIGN_OPTIONS: Final = _index_by_name(
             *("attempts", "max_attempts", "max_retries", "max_tries", "tries", "retry_on_error", "retry_kwargs"),
             *("backoff", "min_backoff", "max_backoff", "retry_backoff", "retry_backoff_max", "retry_jitter"),
             *("default_retry_delay", "retry_intervals", "retry_policy", "retry_strategy"),
+            *("max_retry", "num_retries", "retry_count", "retry_limit"),
         ),
         _ERRORS_HINT: ("autoretry_for", "dont_autoretry_for", "retry_exceptions", "retry_on", "discard_on", "throws"),
         "Use timeout=30, in seconds.": ("time_limit", "soft_time_limit", "job_timeout", "timeout_seconds"),
@@ -43,6 +44,7 @@ FOREIGN_OPTIONS: Final = _index_by_name(
             "keep_result",
             "keep_result_forever",
         ),
+        "Use isolation='process'.": ("isolated",),
         "Use queue='emails'.": ("queue_name", "queue_as"),
         "Use @job('mail:welcome'), or name='mail:welcome' in a class.": ("task_name", "actor_name", "job_name"),
         "Use limits=Rate(10, per=60).": ("rate_limit",),
@@ -75,7 +77,7 @@ FOREIGN_OPTIONS: Final = _index_by_name(
 FOREIGN_HOOKS: Final = _index_by_name(
     {
         CALLBACK_HINT: (
-            *("failed", "on_error", "link_error"),
+            *("failed", "on_fail", "on_error", "link_error"),
             *("on_retry_exhausted", "retries_exhausted", "sidekiq_retries_exhausted"),
         ),
         _OUTCOME_HINT: ("on_success", "on_retry", "on_timeout", "on_stopped"),

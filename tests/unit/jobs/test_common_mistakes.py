@@ -94,6 +94,8 @@ async def async_method(self: object, *args: object) -> None: ...
         ("preform", async_method, "Did you mean 'perform'"),
         ("up_cast", classmethod(method), "Did you mean 'upcast'"),
         ("max_retries", 0, "retries=3.*rename it to MAX_RETRIES"),
+        ("max_retry", 0, "retries=3"),
+        ("isolated", True, "isolation='process'"),
         ("time_limit", 30, "timeout=30"),
         ("rate_limit", "10/m", r"limits=Rate\("),
         ("autoretry_for", (OSError,), r"Retry\(on="),
@@ -201,3 +203,8 @@ async def test_misspelled_queue_is_reported_at_startup(
         runtime.register(job("mail:other", queue="mial")(takes_id))
     async with runtime:
         assert caplog.text.count("no job uses it") == warnings
+
+
+def test_defaults_must_be_job_defaults() -> None:
+    with pytest.raises(aj.InvalidOption, match=r"such as JobDefaults\(timeout=60\)"):
+        aj.Runtime(defaults={"timeout": 60})  # type: ignore[arg-type]
