@@ -32,6 +32,7 @@ from actorjobs._model.callback_key import build_callback_key
 from actorjobs._model.retry import Fixed, Retry, override_retry
 from actorjobs._model.run import RAW_VERSION, Envelope
 from actorjobs._model.tracestate import Member, other_members, with_member
+from actorjobs._support.framework_hooks import definition_adapters
 from actorjobs._support.validation import check_fields
 from actorjobs.errors import InvalidOption, PayloadInvalid, describe
 
@@ -267,10 +268,6 @@ class FunctionDefinition(Definition):
         if isinstance(self.payload, ParametersPayload):
             return self.function(*context, **bound)
         return self.function(ctx, bound) if self.is_context_first else self.function(bound, *context)
-
-
-definition_adapters: dict[type, Callable[[Any], Definition]] = {}
-"""Adapters that return a `Definition` for another framework's task, by task type."""
 
 
 def _import_definition(script: str) -> Definition:

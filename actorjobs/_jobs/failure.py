@@ -16,6 +16,7 @@ from actorjobs._jobs.context import current_context
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, JobClass
 from actorjobs._jobs.dispatch.routing import find_dispatcher
 from actorjobs._model.run import RAW_VERSION, Run
+from actorjobs._support.framework_hooks import definition_adapters
 from actorjobs.errors import InvalidOption, describe
 
 P = TypeVar("P", bound=BaseModel)
@@ -75,6 +76,7 @@ class Failure(BaseModel, frozen=True):
 
         Returns:
             The payload model or, for a handler with plain parameters, the arguments by name.
+            For a Django task, a dictionary with its `args` and `kwargs`.
 
         Raises:
             InvalidOption: `job` is not a job, or is another job with another version.
@@ -82,7 +84,8 @@ class Failure(BaseModel, frozen=True):
             EncryptionKeyMissing: The key that encrypted the run is not configured.
             RunNotFound: The run has been deleted.
         """  # noqa: DOC501
-        definition = getattr(job, "_definition", None)
+        adapt = definition_adapters.get(job.__class__)
+        definition = getattr(job, "_definition", None) if adapt is None else adapt(job)
         if definition is None:
             raise InvalidOption(
                 f"Expected the job {self.job!r}, got {describe(job)}. Pass the function or class itself."

@@ -15,9 +15,12 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
 )
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 T = TypeVar("T")
+
+definition_adapters: dict[type, Callable[[Any], Any]] = {}
+"""Adapters that return a `Definition` for another framework's task, by task type."""
 
 
 class ThreadBridge(Protocol):

@@ -16,13 +16,13 @@ from actorjobs._codec import decode
 from actorjobs._codec.iterables import ConsumedIterator, materialize
 from actorjobs._codec.sets import sort_sets
 from actorjobs._jobs.declare.discovery import get_definition
-from actorjobs._jobs.definition import definition_adapters
 from actorjobs._jobs.options.spec import DISPATCH_CHECKS
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.payloads import ParametersPayload
 from actorjobs._model.retry import Retry
 from actorjobs._model.run import Accepted, Envelope
 from actorjobs._model.transaction import Transaction
+from actorjobs._support.framework_hooks import definition_adapters
 from actorjobs._support.text import did_you_mean, plural
 from actorjobs.errors import InvalidOption, PayloadInvalid
 from actorjobs.testing._dispatcher import BaseDispatcher

@@ -263,6 +263,23 @@ async def test_dead_letter_is_retained_until_its_callback_has_finished(
         assert not await runtime.runs.list(job="orders:charge")
 
 
+async def test_retried_run_is_retained_until_its_callback_has_finished(url: str, clock: aj.VirtualClock) -> None:
+    reports = Reports(queue="alerts")
+
+    @aj.job("orders:charge", on_failure=reports.job, retention=60)
+    async def charge(order: Order, ctx: aj.JobContext) -> None:
+        if ctx.attempt == 1:
+            raise aj.Fail("The card was declined.")
+
+    async with aj.Runtime(store=url, jobs=[charge], clock=clock) as runtime:
+        await runtime.queues.pause("alerts")
+        handle = await charge.dispatch(Order())
+        await clock.advance(5)
+        await runtime.runs.retry(handle.id)
+        await clock.advance(days=1)
+        assert (await handle.run()).state == "succeeded"
+
+
 async def test_erasure_includes_the_callback(make_runtime: MakeRuntime) -> None:
     async with make_runtime(failing_jobs.charge) as runtime:
         kept, erased = [await failing_jobs.charge.dispatch(Order(action=name)) for name in ("grace", "ada")]

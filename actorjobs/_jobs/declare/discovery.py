@@ -8,7 +8,8 @@ from typing import Any
 from actorjobs._jobs.declare.classes import Job, get_class_definition
 from actorjobs._jobs.declare.function import FunctionJob
 from actorjobs._jobs.declare.ref import JobRef
-from actorjobs._jobs.definition import Definition, definition_adapters, not_a_job_error
+from actorjobs._jobs.definition import Definition, not_a_job_error
+from actorjobs._support.framework_hooks import definition_adapters
 from actorjobs.errors import InvalidOption
 
 
@@ -21,7 +22,8 @@ def get_definition(job: Any) -> Definition:
     if _is_job_class(job):
         return get_class_definition(job)
     if type(job) in definition_adapters:
-        return definition_adapters[type(job)](job)
+        definition: Definition = definition_adapters[type(job)](job)
+        return definition
     if isinstance(job, JobRef):
         raise InvalidOption("A JobRef has no handler. Register the job itself instead.")
     raise not_a_job_error(job)

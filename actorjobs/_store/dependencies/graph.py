@@ -174,7 +174,9 @@ def has_pending_callback(table: FromClause = runs) -> ColumnElement[bool]:
     child = runs.alias("callback")
     is_callback = child.c.idempotency_key.startswith(CALLBACK_KEY_PREFIX) | child.c.replay_of.is_not(None)
     query = select(child.c.id).where(child.c.parent == table.c.id, child.c.finished_at.is_(None), is_callback)
-    return (table.c.state == RunState.DEAD_LETTERED.value) & is_found(query)
+    # An operator may have retried or dismissed the dead letter, but a first success never was one.
+    may_have_failed = (table.c.state != RunState.SUCCEEDED.value) | (table.c.attempt > 1)
+    return may_have_failed & is_found(query)
 
 
 def is_needed() -> ColumnElement[bool]:

@@ -11,10 +11,17 @@ from django.db import connections
 from django.db.models.signals import post_migrate, pre_migrate
 
 from actorjobs._jobs.declare.schedule import envelope_adapters
-from actorjobs._jobs.definition import Definition, definition_adapters
+from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import Dispatcher, dispatch_by_default
 from actorjobs._model.run import Envelope
-from actorjobs._support.framework_hooks import around_calls, around_threads, before_fork, first_imports, thread_bridges
+from actorjobs._support.framework_hooks import (
+    around_calls,
+    around_threads,
+    before_fork,
+    definition_adapters,
+    first_imports,
+    thread_bridges,
+)
 from actorjobs.integrations.django._connections import bridge, fresh_connections, scope_connections
 from actorjobs.integrations.django._schema import sync_schema
 from actorjobs.integrations.django._tasks.options import HAS_TASKS

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from datetime import timedelta
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -37,6 +38,7 @@ from tests.integrations.django.errands.tasks import (
     number,
     process_id,
     publish,
+    refuse,
     reindex,
     remind,
     snooze_once,
@@ -195,6 +197,20 @@ class Tasks(TransactionTestCase):
             remind.enqueue()
         perform(reminder)
         assert reminder.return_value == 1
+
+    def test_result_follows_a_merge(self) -> None:
+        results = []
+        for _ in range(3):
+            with transaction.atomic():
+                results.append(publish.enqueue(1))
+        perform(*results)
+        assert [result.status for result in results] == ["SUCCESSFUL"] * 3
+
+    def test_failure_callback_reads_the_arguments(self) -> None:
+        with start_blocking_portal() as portal, portal.wrap_async_context_manager(runtime):
+            portal.call(runtime.runs.wait, refuse.enqueue(7).id, TIMEOUT_SECONDS)
+            [callback] = portal.call(partial(runtime.runs.list, job="errands:report"))
+            assert portal.call(runtime.runs.wait, callback.id, TIMEOUT_SECONDS).result == [7]
 
     def test_latest_arguments_wait_for_the_started_run_of_their_key(self) -> None:
         with start_blocking_portal() as portal, portal.wrap_async_context_manager(runtime):

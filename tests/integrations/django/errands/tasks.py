@@ -97,3 +97,14 @@ def publish(page: int, is_slow: bool = False) -> None:
 @task
 @job_options(limits=aj.Rate(100, per=86400, cost="tokens", by="tenant", key="tokens"))
 def summarize(text: str, tokens: int = 60) -> None: ...
+
+
+@aj.job("errands:report")
+def report_failure(failure: aj.Failure) -> list[int]:
+    return failure.payload_sync(refuse)["args"]
+
+
+@task
+@job_options(on_failure=report_failure)
+def refuse(n: int) -> None:
+    raise Declined
