@@ -15,6 +15,7 @@ from actorjobs._codec.encryption import missing_key_error
 from actorjobs._jobs.context import current_context
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, JobClass
 from actorjobs._jobs.dispatch.routing import find_dispatcher
+from actorjobs._jobs.payloads import ParametersPayload
 from actorjobs._model.run import RAW_VERSION, Run
 from actorjobs._support.framework_hooks import definition_adapters
 from actorjobs.errors import InvalidOption, describe
@@ -98,7 +99,10 @@ class Failure(BaseModel, frozen=True):
             )
         if run.missing_key is not None:
             raise missing_key_error(run.missing_key)
-        return definition.decode_payload(encode(run.payload, limit=definition.max_size), version=run.version)
+        payload = definition.decode_payload(encode(run.payload, limit=definition.max_size), version=run.version)
+        if isinstance(definition.payload, ParametersPayload):  # The stored arguments may omit defaults.
+            return definition.decode_payload(definition.payload.encode_fields(payload)[1])
+        return payload
 
     @overload
     def payload_sync(self, job: ArgsDispatchable[..., Any]) -> dict[str, Any]: ...

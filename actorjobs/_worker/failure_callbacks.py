@@ -36,7 +36,8 @@ def attach_callback(registry: Registry, settlement: Settlement) -> Settlement:
             tracestate=claim.tracestate,
             baggage=claim.baggage,
         )
-        return replace(settlement, callback=registry.complete(callback))
+        # A worker places the run later, when a `by=` function that cannot read a `Failure` does not raise.
+        return replace(settlement, callback=registry.with_defaults(callback))
     except (ActorJobsError, TypeError, ValueError):  # A corrupt run must still be settled.
         logger.exception("Cannot create the on_failure run of run %s (%s)", claim.run_id, claim.job)
         return settlement

@@ -280,6 +280,43 @@ async def test_retried_run_is_retained_until_its_callback_has_finished(url: str,
         assert (await handle.run()).state == "succeeded"
 
 
+async def test_callback_survives_a_selector_that_cannot_read_it(make_runtime: MakeRuntime) -> None:
+    def get_action(order: Order) -> str:
+        return order.action
+
+    reports = Reports()
+    charge = aj.job("orders:charge", on_failure=reports.job)(decline)
+    async with make_runtime(charge, queues={"default": aj.Queue(fair_by=get_action)}) as runtime:
+        handle = await charge.dispatch(Order())
+        assert (await wait_for_callback(runtime, handle.id)).state == "succeeded"
+
+
+@pytest.mark.parametrize("by", [None, "tenant"])
+def test_callback_behind_its_own_dead_letter_is_refused(by: str | None) -> None:
+    queues = {"default": aj.Queue(limit=aj.Ordered(by=by, on_dead_letter="hold")), "alerts": aj.Queue()}
+    aj.Runtime(jobs=[aj.job("orders:charge", on_failure=Reports(queue="alerts").job)(decline)], queues=queues)
+    with pytest.raises(aj.InvalidOption, match=r"could never start.*another queue or key"):
+        aj.Runtime(jobs=[aj.job("orders:charge", on_failure=Reports().job)(decline)], queues=queues)
+
+
+async def test_payload_includes_the_defaults_that_a_chain_link_omits(make_runtime: MakeRuntime) -> None:
+    @aj.job("exports:failed")
+    async def failed(failure: aj.Failure) -> dict[str, Any]:
+        return await failure.payload(export)
+
+    @aj.job("exports:create")
+    async def create() -> int:
+        return 7
+
+    @aj.job("exports:build", on_failure=failed)
+    async def export(export_id: int, kind: str = "csv") -> None:
+        raise aj.Fail("The export is empty.")
+
+    async with make_runtime(create, export) as runtime:
+        handle = await aj.chain(create.step(), export.step()).dispatch()
+        assert (await wait_for_callback(runtime, handle.id)).result == {"export_id": 7, "kind": "csv"}
+
+
 async def test_erasure_includes_the_callback(make_runtime: MakeRuntime) -> None:
     async with make_runtime(failing_jobs.charge) as runtime:
         kept, erased = [await failing_jobs.charge.dispatch(Order(action=name)) for name in ("grace", "ada")]
