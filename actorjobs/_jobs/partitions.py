@@ -192,12 +192,24 @@ class Partitions:
             ordered = self._get_ordered(job.name, job.queue)
             if name is None or ordered is None or ordered is self._implied_orders.get(job.name):
                 continue
+            if job.on_failure is not None:
+                self._check_callback_order(job, job.on_failure, ordered)
             is_secret = bool(ordered.fields & job.hidden_fields)
             if is_hidden.setdefault(name, is_secret) != is_secret:
                 raise InvalidOption(
                     f"Expected the Ordered key {name!r} to be secret everywhere or nowhere, but job {job.name!r} "
                     "differs. Mark the field as secret in all of the jobs, and declare Ordered on jobs, not on a queue."
                 )
+
+    def _check_callback_order(self, job: Definition, callback: Definition, ordered: Ordered) -> None:
+        """Raise `InvalidOption` if a dead letter would hold the key of its own callback."""
+        has_same_name = self.order_name(callback.name, callback.queue) == self.order_name(job.name, job.queue)
+        has_same_value = ordered.by in (None, "tenant", ("tenant",))
+        if _holds_order(ordered) and has_same_name and has_same_value:
+            raise InvalidOption(
+                f"The on_failure job {callback.name!r} could never start, because a dead letter of {job.name!r} would "
+                "hold its Ordered key. Give the callback another queue or key."
+            )
 
     def order_name(self, job: str, queue: str, *, strict: bool = False) -> str | None:
         """Return the name of the `Ordered` key for a job's runs in a queue, if any.
@@ -437,7 +449,7 @@ class Partitions:
         placement = Placement()
         job = self._jobs.get(envelope.job)
         if job is not None:
-            self._check_costs(job, envelope)
+            self.check_costs(job, envelope)
             if not (envelope.delay or envelope.run_at or envelope.after):
                 placement = self.place(envelope)
             if envelope.version > job.version:
@@ -446,13 +458,14 @@ class Partitions:
             return envelope
         return envelope.model_copy(update=placement._asdict())
 
-    def _check_costs(self, job: Definition, envelope: Envelope) -> None:
+    def check_costs(self, job: Definition, envelope: Envelope) -> None:
+        """Raise `PayloadInvalid` if a new dispatch has a cost that is invalid or exceeds its limit."""
         rates = [spec.weighted for spec in self._declared_keys(job.name, envelope.queue) if spec.weighted]
         # A message or a replay was accepted before, so refusing it now would lose its work.
         is_accepted = isinstance(envelope, ReceivedEnvelope) or envelope.replay_of is not None
         if not rates or is_accepted or envelope.version > job.version:
             return
-        run = self._with_defaults(envelope)
+        run = self._as_received(envelope, is_validated=True)
         for rate in rates:
             cost = self._read_cost(rate, run)
             if cost is not None or not is_partial(envelope):  # A chain link may receive its cost later.
@@ -466,7 +479,7 @@ class Partitions:
         """
         if not (self.is_partitioned(run.queue) or self.is_limited(run.job)):
             return Placement()
-        run = self._with_defaults(run)
+        run = self._as_received(run, is_validated=strict)
         keys = self._dynamic_keys(run.job, run.queue, run.tenant)
         order_name = self.order_name(run.job, run.queue, strict=strict)
         ordered_by = None
@@ -496,14 +509,19 @@ class Partitions:
         costs = " ".join(str(to_units(self._read_cost(rates[key], run))) for key in weighted)
         return Placement(partition_key.format(), costs or None)
 
-    def _with_defaults(self, run: Envelope) -> Envelope:
-        """Return the run with the payload that its handler will receive, if the stored payload omits a field."""
+    def _as_received(self, run: Envelope, *, is_validated: bool) -> Envelope:
+        """Return the run with the payload that its handler will receive.
+
+        A stored payload may omit fields, or come from a sender that lacks the job's validators.
+        An upcast applies only if a field is missing, so that older runs keep their keys.
+        """
         job = self._jobs.get(run.job)
         stored = run.payload
         if job is None or not isinstance(stored, dict) or not self.reads_payload(run.job, run.queue):
             return run
         stored = cast("dict[str, Any]", stored)
-        if stored.keys() >= set(job.payload.fields or self.key_fields(run.job, run.queue)):
+        is_complete = stored.keys() >= set(job.payload.fields or self.key_fields(run.job, run.queue))
+        if is_complete and (is_validated or run.version != job.version):
             return run
         try:
             payload = convert_payload(job, stored, run.version)

@@ -118,7 +118,7 @@ class ContextBuilder:
         if name := find_changed_field(definition, claim.payload, claim.version, names):
             self._jobs_with_changed_keys.add(claim.job)
             logger.warning(
-                "The upcast of %s changes %r, which a by= names, so the job's order and limits may not hold. "
+                "The upcast of %s changes %r, which by= or cost= names, so the job's order and limits may not hold. "
                 "To change such a field, declare a new job.",
                 claim.job,
                 name,

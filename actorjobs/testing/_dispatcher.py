@@ -16,6 +16,7 @@ from actorjobs._jobs.dispatch.batch import BatchClient
 from actorjobs._jobs.dispatch.request import DispatchMixin, RunHandle, build_request
 from actorjobs._jobs.dispatch.routing import RunReader, dispatching_through, with_step_keys
 from actorjobs._jobs.envelope_validation import check_dependents, check_due_time, validate_envelope
+from actorjobs._jobs.partitions import Partitions
 from actorjobs._model.run import (
     Accepted,
     Attempt,
@@ -103,6 +104,7 @@ class BaseDispatcher(DispatchMixin):
         validate_envelope(envelope, definition)
         if definition is not None:
             check_due_time(envelope, definition, datetime.now(UTC))
+            Partitions({definition.name: definition}, {}).check_costs(definition, envelope)
 
     def _discard(self, run_ids: Sequence[str]) -> None:
         for run_id in run_ids:

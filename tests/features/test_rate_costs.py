@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
-from pydantic import BaseModel
+from pydantic import AfterValidator, BaseModel
 
 import actorjobs as aj
+from actorjobs.testing import RecordingDispatcher
 from tests.conftest import MakeRuntime
 
 TOKENS = aj.Rate(100, per=60, cost="tokens", key="tokens")
@@ -137,6 +138,19 @@ async def test_cheap_runs_in_many_partitions_do_not_starve_an_expensive_one(
     assert {calls.minutes[f"cheap{number}"] for number in range(40)} == {2, 3}
 
 
+async def test_new_tenants_in_a_fair_queue_do_not_starve_an_expensive_run(
+    make_runtime: MakeRuntime, clock: aj.VirtualClock, calls: Calls
+) -> None:
+    job = calls.job()
+    async with make_runtime(job, clock=clock, queues={"default": aj.Queue(fair_by="tenant")}):
+        for number in range(8):
+            await job.options(tenant=f"cheap{number}").dispatch("cheap", 15)
+            if number == 0:
+                await job.options(tenant="expensive").dispatch("expensive", 95)
+            await clock.advance(25)
+    assert calls.minutes["expensive"] == 1
+
+
 async def test_run_that_waits_for_another_limit_holds_back_nothing(
     make_runtime: MakeRuntime, clock: aj.VirtualClock, calls: Calls
 ) -> None:
@@ -211,6 +225,15 @@ async def test_invalid_cost_is_refused(make_runtime: MakeRuntime, tokens: object
         with pytest.raises(aj.PayloadInvalid, match="'tokens', the cost of llm:loose, to be an integer from 0 to its"):
             await loose.options(**options).dispatch(tokens)
         assert not list(await runtime.runs.list())
+
+
+@aj.job("llm:embed", limits=TOKENS)
+async def embed(tokens: int) -> None: ...
+
+
+async def test_recording_dispatcher_refuses_an_invalid_cost() -> None:
+    with RecordingDispatcher(), pytest.raises(aj.PayloadInvalid, match="got 101"):
+        await embed.dispatch(101)
 
 
 async def test_run_that_exceeds_the_limit_takes_one_whole_window(
@@ -366,6 +389,26 @@ async def test_limit_applies_to_the_default_of_an_omitted_field(
         await new.dispatch("complete", 1)
         await clock.advance(minutes=2)
     assert calls.minutes == {"stored": 0, "complete": 1}
+
+
+async def test_limit_applies_to_the_value_that_a_validator_returns(
+    make_runtime: MakeRuntime, clock: aj.VirtualClock, calls: Calls
+) -> None:
+    class Sent(BaseModel):
+        host: str
+
+    class Received(BaseModel):
+        host: Annotated[str, AfterValidator(str.lower)]
+
+    @aj.job("sites:crawl", limits=aj.Rate(1, per=60, by="host"))
+    async def crawl(ctx: aj.JobContext, site: Received) -> None:
+        calls.record(ctx.run_id)
+
+    async with make_runtime(clock=clock).client() as sender:
+        await sender.dispatch_many([aj.JobRef("sites:crawl", Sent, None).envelope(Sent(host=host)) for host in "aA"])
+    async with make_runtime(crawl, clock=clock):
+        await clock.advance(minutes=2)
+    assert sorted(calls.minutes.values()) == [0, 1]
 
 
 async def test_chain_link_is_charged_the_cost_that_it_receives(

@@ -188,5 +188,7 @@ def _check_key_fields(registry: Registry, run: Run | Envelope) -> str | None:
     if unique := run.unique if isinstance(run, Envelope) else run.uniqueness_config:
         names.update(unique.get("by") or ())
     if name := find_changed_field(job, encode(run.payload), run.version, names):
-        return f"changed key: the upcast changes {name!r}, which a by= names. Keep the field, or declare a new job"
+        return (
+            f"changed key: the upcast changes {name!r}, which by= or cost= names. Keep the field, or declare a new job"
+        )
     return None

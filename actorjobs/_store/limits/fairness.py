@@ -74,7 +74,7 @@ def choose(
     for runs in waiting.values():
         runs.sort(reverse=True)
     heap = [
-        (runs[-1][0], state.get_virtual_time(fairness_key), fairness_key)
+        (runs[-1][0], state.get_virtual_time(fairness_key), runs[-1][1], fairness_key)
         for fairness_key, runs in waiting.items()
         if runs
     ]
@@ -85,7 +85,7 @@ def choose(
     virtual_time = state.virtual_time
     fairness_times: dict[str, float] = {}
     while heap and len(chosen) < capacity.total:
-        _, time, fairness_key = heappop(heap)
+        _, time, _, fairness_key = heappop(heap)
         _, run_id, partition_key = waiting[fairness_key].pop()
         keys = [key for key in PartitionKey.parse(partition_key).limit_keys if key in remaining]
         if all(remaining[key] > 0 for key in keys) and (budgets is None or budgets.spend(run_id, partition_key)):
@@ -96,5 +96,6 @@ def choose(
             time += 1 / state.weight(fairness_key)
             fairness_times[fairness_key] = time
         if waiting[fairness_key]:
-            heappush(heap, (waiting[fairness_key][-1][0], time, fairness_key))
+            rank, next_id, _ = waiting[fairness_key][-1]
+            heappush(heap, (rank, time, next_id, fairness_key))
     return Choice(chosen, virtual_time, fairness_times)
