@@ -43,6 +43,7 @@ from actorjobs._model.merging import find_merge_target
 from actorjobs._model.principal import principal_name
 from actorjobs._model.retry import find_deadline_start
 from actorjobs._model.run import (
+    After,
     Attempt,
     HistoryEntry,
     Run,
@@ -547,7 +548,7 @@ class Runs:
         if payload is not None:
             definition = self._registry.jobs[original.job]
             changes |= {"payload": definition.payload.encode(payload), "version": definition.version}
-            changes["after"] = tuple(after.model_copy(update={"input_fields": None}) for after in original.after)
+            changes["after"] = await self._without_inputs(original.after)
         if reason is not None:
             changes["meta"] = original.meta | {"replay_reason": clip(reason, LIMITS.error_message)}
         envelope = with_inherited_trace(original.model_copy(update=changes), new_traceparent(original.trace_id))
@@ -739,6 +740,13 @@ class Runs:
         suffix = f" from step {from_step!r} by force" if force else ""
         await self._audit.record_for_run(run, "retry", suffix, reason=reason)
         return run
+
+    async def _without_inputs(self, dependencies: Sequence[After]) -> tuple[After, ...]:
+        """Return the dependencies of a replay with a complete payload, which needs no deleted run's result."""
+        sources = [after.id for after in dependencies if after.input_fields is not None]
+        deleted = set(sources) - {run.id for run in await self._store.runs.get_existing(sources)}
+        kept = [after for after in dependencies if after.id not in deleted]
+        return tuple(after.model_copy(update={"input_fields": None}) for after in kept)
 
     async def _check_step(self, run_id: str, name: str | None) -> None:
         """Raise `InvalidOption` unless the run's journal has an entry with this name."""

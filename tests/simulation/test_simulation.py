@@ -36,6 +36,7 @@ SCENARIOS = {
 """A scenario for each of the main guarantees."""
 
 REGRESSIONS = {
+    "erased input": "slow; dispatch chain 3 0 0; release bump_version; rollout; advance 691200; erase 3",
     "paused tenant while a deploy adds a limit": (
         "enable fairness; pause tenant tenant0; release use_cents; rollout; release add_limit; restart 1; "
         "dispatch completed 4 0 0"
