@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from actorjobs._model.run import Run
+from actorjobs._model.run import NIL_ID, Run
 
+COMMIT: Final = NIL_ID
+"""The dependency of a deferred run, which is always met. See `_store/lifecycle/deferral.py`."""
 DUPLICATE_REASON: Final = "duplicate of run"
 """The start of the reason of a run that was canceled because another run held its key."""
 

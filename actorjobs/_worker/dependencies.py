@@ -10,8 +10,8 @@ from actorjobs._engine.events import TERMINAL_EVENTS, Dispatched, Subscriber
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lifecycle import MANY_WAITS, TERMINAL
+from actorjobs._model.merging import COMMIT
 from actorjobs._model.run import Accepted, Deferred, Observation, RunState, parse_batch_id
-from actorjobs._store.dependencies.graph import COMMIT
 from actorjobs._store.records import UnblockResult
 from actorjobs._support.pacing import get_pacing
 from actorjobs._tasks import Background

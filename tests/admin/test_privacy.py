@@ -311,6 +311,7 @@ def test_every_text_column_is_searched_or_known_to_be_impersonal() -> None:
             "actor",
             "retry",
             "fingerprint",
+            "costs",
             "unique_digest",
             "error_group",
         },

@@ -14,7 +14,7 @@ from actorjobs._store.context import quarantine
 from actorjobs._store.schema.tables import runs
 from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime
-from tests.support.waiting import becomes, until
+from tests.support.waiting import becomes, polling, until
 
 done: list[str] = []
 failing: set[str] = set()
@@ -174,8 +174,12 @@ async def test_poison_run_holds_its_key(make_runtime: MakeRuntime, every_url: st
         async with client.store.engine.begin() as tx:
             await tx.execute(update(runs).where(runs.c.id == run.id).values(**lost, claimed_at=runs.c.inserted_at))
     async with make_runtime(plain, store=every_url) as rescuer:
-        assert (await rescuer.runs.wait(run.id, timeout=60)).reason == "poison"
-        assert await rescuer.store.limits.holders(1) == {run.id: "account=7"}
+        async for _ in polling():  # Only a worker with the job knows whether it has an `on_failure`.
+            if (await rescuer.runs.get(run.id)).state != "running":
+                break
+    async with make_runtime(strict, store=every_url) as worker:
+        assert (await worker.runs.wait(run.id, timeout=60)).reason == "poison"
+        assert await worker.store.limits.holders(1) == {run.id: "account=7"}
 
 
 def test_unknown_dead_letter_policy_is_rejected() -> None:

@@ -11,7 +11,13 @@ from tests.cli.conftest import Cli, Shell
 
 def test_limits_are_set_listed_and_cleared(cli: Cli) -> None:
     [usage] = cli.json("limits", "set", "job=mail:welcome", "--concurrency", "3", "--rate", "600/m", "--reason", "slow")
-    assert usage["rule"] == {"is_paused": None, "concurrency": 3, "rate": [600, 60.0], "breaker": None}
+    assert usage["rule"] == {
+        "is_paused": None,
+        "concurrency": 3,
+        "rate": [600, 60.0],
+        "is_weighted": None,
+        "breaker": None,
+    }
     status, output, _ = cli("limits", "list")
     assert (status, "3 concurrent, 600 per 60 s" in output, "slow" in output) == (0, True, True)
     assert cli("limits", "clear", "job=mail:welcome")[0] == 0

@@ -41,6 +41,7 @@ ALLOWED = {
     # A released migration is frozen, so it cannot import the backends.
     "_store/schema/migrations/versions/0001_core.py": {"mariadb", "mysql", "postgresql", "sqlite"},
     "_store/schema/migrations/versions/0003_operator_actions.py": {"mariadb", "mysql", "postgresql", "sqlite"},
+    "_store/schema/migrations/versions/0011_links_costs_and_states.py": {"mariadb", "mysql", "postgresql"},
     # The one list of backends.
     "_store/backends/registry.py": {directory.name for directory in DIRECTORIES},
     # The public API names the drivers whose raw connections `tx=` accepts.

@@ -32,6 +32,7 @@ MAX_LENGTHS = {
     "deduplication_key": 255,
     "idempotency_key": 255,
     "partition_key": 500,
+    "costs": 120,
 }
 TRACEPARENT = re.compile("[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
 

@@ -13,6 +13,7 @@ from actorjobs._codec.encryption import ENCRYPTED, is_encrypted
 from actorjobs._model.journal import check_run_id
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING, advance
 from actorjobs._model.logs import LogLine
+from actorjobs._model.merging import COMMIT
 from actorjobs._model.run import (
     BLOCKED_UNTIL,
     After,
@@ -29,7 +30,7 @@ from actorjobs._store.admin.logs import fetch_logs
 from actorjobs._store.admin.wait_reasons import WaitReason, measure_waits
 from actorjobs._store.context import Repository, StoreContext, delete_runs, reads, writes
 from actorjobs._store.dependencies.batches import count_deleted, find_callback_inputs, seal_abandoned_batches
-from actorjobs._store.dependencies.graph import COMMIT, is_needed
+from actorjobs._store.dependencies.graph import is_needed
 from actorjobs._store.dependencies.successors import transfer_relations
 from actorjobs._store.durable.compensations import find_cancelable_children
 from actorjobs._store.durable.rewind import (

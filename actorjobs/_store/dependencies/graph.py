@@ -25,7 +25,7 @@ from sqlalchemy import (
 )
 
 from actorjobs._model.callback_key import CALLBACK_KEY_PREFIX
-from actorjobs._model.run import BLOCKED_UNTIL, NIL_ID, BatchState, RunState, parse_batch_id
+from actorjobs._model.run import BLOCKED_UNTIL, BatchState, RunState, parse_batch_id
 from actorjobs._store.schema.bulk import fetch_among
 from actorjobs._store.schema.columns import among, force_index, is_found
 from actorjobs._store.schema.tables import (
@@ -46,9 +46,6 @@ BATCH_SIZE = 500
 
 IS_BLOCKED = (as_indexed(WAITING_SQL), runs.c.available_at >= BLOCKED_UNTIL)
 """The SQL conditions for a run that is blocked by dependencies."""
-
-COMMIT = NIL_ID
-"""The dependency of a deferred run, which is always met. See `lifecycle/deferral.py`."""
 
 upstream_runs = runs.alias("upstream_runs")
 _WITH_RUNS = dependencies.outerjoin(upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id)

@@ -16,9 +16,10 @@ from actorjobs._jobs.dispatch.chain import find_foreign_links
 from actorjobs._jobs.dispatch.envelopes import Envelopes, shared_views
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.lifecycle import REOPENABLE
+from actorjobs._model.merging import COMMIT
 from actorjobs._model.run import Accepted, Deferred, Envelope, RunState, describe_state, has_exclusive_key
 from actorjobs._store.context import StoreContext, build_events, record_events
-from actorjobs._store.dependencies.graph import COMMIT, find_journaled
+from actorjobs._store.dependencies.graph import find_journaled
 from actorjobs._store.dependencies.references import (
     as_blocked,
     check_dependencies,

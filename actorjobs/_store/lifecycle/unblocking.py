@@ -26,7 +26,7 @@ from actorjobs._codec.encryption import is_encrypted
 from actorjobs._jobs.versions.links import merge_result
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lifecycle import is_result_rejected
-from actorjobs._model.merging import DUPLICATE_REASON
+from actorjobs._model.merging import COMMIT, DUPLICATE_REASON
 from actorjobs._model.run import BatchState, RunState, is_run_id
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.dependencies.batches import (
@@ -39,7 +39,6 @@ from actorjobs._store.dependencies.batches import (
 )
 from actorjobs._store.dependencies.graph import (
     BATCH_SIZE,
-    COMMIT,
     IS_BLOCKED,
     WITH_UPSTREAM,
     find_affected,
