@@ -14,8 +14,8 @@ from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim
 from actorjobs._model.journal import GENERATED_KEY
+from actorjobs._model.merging import COMMIT
 from actorjobs._model.run import Accepted, Envelope, Outcome, new_id
-from actorjobs._store.dependencies.graph import COMMIT
 from actorjobs._store.schema.tables import schedules
 from actorjobs.errors import DuplicateRun, IdempotencyConflict
 from tests.store.conformance.features.dependencies import after
