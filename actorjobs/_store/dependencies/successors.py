@@ -33,8 +33,8 @@ from actorjobs._store.schema.bulk import (
 from actorjobs._store.schema.tables import OrderRank, dependencies, messages, runs, schedules
 from actorjobs._store.sql.rows import Row
 
-KEY_COLUMNS = ("id", "state", "replay_of", "replayed_as", "batch", "is_intermediate", "finished_at", "order_rank")
-_KEYS = select(*runs.c[*KEY_COLUMNS])
+_KEY_COLUMNS = ("id", "state", "replay_of", "replayed_as", "batch", "is_intermediate", "finished_at", "order_rank")
+_KEYS = select(*runs.c[*_KEY_COLUMNS])
 
 _newer = runs.alias("newer_runs")
 _CANCELED_DEPENDENTS = (

@@ -170,9 +170,10 @@ class _Result:
             self.restore_keys(index for index in free if isinstance(self.results[index], Exception))
             record_events(self.connection, *(release.events for release in self.released.values()))
         self._renew_keys((row["id"], envelope) for envelope, row in self.inserted)
-        deferred = [result.run_id for result in self.results if isinstance(result, Deferred)]
-        rows = [{"depends_on_id": COMMIT, "dependent_id": run_id} for run_id in deferred]
-        insert_rows(self.connection, insert(dependencies), rows)
+        if self.deferred:
+            inserted_ids = [result.run_id for result in self.results if isinstance(result, Deferred)]
+            rows = [{"depends_on_id": COMMIT, "dependent_id": run_id} for run_id in inserted_ids]
+            insert_rows(self.connection, insert(dependencies), rows)
         take_over(self.context, self.connection, self.successors)
         for envelope, row in self.inserted if self.successors else ():
             if envelope.replay_of is not None and envelope.replay_from is not None:

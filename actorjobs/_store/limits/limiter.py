@@ -146,7 +146,7 @@ class Limiter:
             return None
         moments = [self._next_probe_at] if self.until is not None and self._next_probe_at > self.now else []
         if self.rule.rate is not None and (recent := self._recent_starts()):
-            excess = self.used + self.cap(self.next_cost) - self.rule.rate[0]
+            excess = sum(units for _, units in recent) + self.cap(self.next_cost) - self.rule.rate[0]
             for at, units in recent:
                 if excess <= 0:
                     break
