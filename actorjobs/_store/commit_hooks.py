@@ -16,6 +16,25 @@ if TYPE_CHECKING:
 
 _CALLBACKS = "actorjobs_calls"
 
+OBSERVED_OPTION = "actorjobs_is_observed"
+"""The execution option of a connection whose commits a framework such as Django reports."""
+
+
+def is_commit_observed(tx: object) -> bool:
+    """Return `False` for a plain connection, whose commit this process does not learn of."""
+    if isinstance(tx, Connection):
+        return OBSERVED_OPTION in tx.get_execution_options()
+    return _get_session(tx) is not None
+
+
+def _get_session(tx: object) -> Session | None:
+    if isinstance(tx, Connection) or get_driver(tx):  # This avoids importing the ORM.
+        return None
+    from sqlalchemy.orm import Session
+
+    session = getattr(tx, "sync_session", tx)
+    return session if isinstance(session, Session) else None
+
 
 def after_transaction(tx: object, call: Callable[[bool], object]) -> None:
     """Register a callback for the end of a session's transaction.
@@ -24,13 +43,8 @@ def after_transaction(tx: object, call: Callable[[bool], object]) -> None:
     `False` if the session rolls back to a savepoint created before the registration.
     Plain connections are ignored, because they have no such events.
     """
-    if isinstance(tx, Connection) or get_driver(tx):  # This avoids importing the ORM.
-        return
-    from sqlalchemy.ext.asyncio import AsyncSession
-    from sqlalchemy.orm import Session
-
-    session = tx.sync_session if isinstance(tx, AsyncSession) else tx
-    if not isinstance(session, Session):
+    session = _get_session(tx)
+    if session is None:
         return
     if not session.in_transaction():
         session.begin()

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Engine, event
@@ -21,23 +21,26 @@ from actorjobs._model.transaction import SYNC_DRIVER, Driver, Transaction, get_d
 from actorjobs._store.commit_hooks import listen_to_sessions
 from actorjobs._store.context import Repository, StoreContext
 from actorjobs._store.sql.database import Atomic, aborted_error, unavailable_error, value_rejected
+from actorjobs._store.sql.dialect import UnverifiedSchema
 from actorjobs._store.sql.migrate import read_identity
 from actorjobs.errors import InvalidOption, TransactionRolledBack
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
-
-if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncConnection
 
 T = TypeVar("T")
 
 FastPath: TypeAlias = Callable[[Connection, object], T | None]
 """A single statement that does the work of a longer operation, or else returns `None`.
 
-It receives the schema that was last verified for the connection's engine. It must check
-by itself that the session still has that schema.
+It receives the schema that was last verified for the connection's engine, or an
+`UnverifiedSchema` for a raw connection. It must check by itself that the session has that schema.
 """
 
 _UNVERIFIED = object()
+_FALLBACK_ERROR_CLASSES = ("26", "42")
+"""The SQLSTATE classes for a missing prepared statement, table, or privilege.
+
+The general path either avoids these errors or explains them.
+"""
 
 
 class UserTransactions:
@@ -61,14 +64,13 @@ class UserTransactions:
 
     async def run(self, tx: Transaction, work: Callable[[Connection], T], *, fast_path: FastPath[T] | None = None) -> T:
         """Run `work` in the transaction, on the event loop, unless `fast_path` succeeds."""
-        with self._translate_errors():
-            if driver := get_driver(tx):
-                return await greenlet_spawn(self._run_on_driver_connection, tx, driver, work)
-            connection = await _get_connection(tx)
-            self._check_backend(connection)
-            if isinstance(connection, Connection):
-                return self._run_in_transaction(connection, work, fast_path)
-            return await connection.run_sync(self._run_in_transaction, work, fast_path)
+        if driver := get_driver(tx):
+            with self._translate_errors():
+                return await greenlet_spawn(self._run_on_driver_connection, tx, driver, work, fast_path)
+        if run_unwrapped := getattr(tx, "run_sync", None):  # An `AsyncSession` or `AsyncConnection`.
+            result: T = await run_unwrapped(self.run_sync, work, fast_path=fast_path)
+            return result
+        return self.run_sync(tx, work, fast_path=fast_path)
 
     def run_sync(
         self,
@@ -81,7 +83,7 @@ class UserTransactions:
         """Run `work` inside `atomic`, in the calling thread, unless `fast_path` succeeds."""
         with self._translate_errors():
             if get_driver(tx) == SYNC_DRIVER:
-                return self._run_on_driver_connection(tx, SYNC_DRIVER, work)
+                return self._run_on_driver_connection(tx, SYNC_DRIVER, work, fast_path)
             connection = _get_sync_connection(tx)
             if connection is None:
                 raise InvalidOption(
@@ -106,17 +108,25 @@ class UserTransactions:
                 raise value_rejected(error) from error
             raise unavailable_error(error, self._context.database) from error
 
-    def _run_on_driver_connection(self, tx: Transaction, driver: Driver, work: Callable[[Connection], T]) -> T:
-        """Run `work` in a savepoint on a raw connection.
-
-        There is no fast path, because no engine vouches for the connection's database.
-        """
+    def _run_on_driver_connection(
+        self, tx: Transaction, driver: Driver, work: Callable[[Connection], T], fast_path: FastPath[T] | None
+    ) -> T:
+        """Run `work` in a savepoint on a raw connection, unless `fast_path` succeeds."""
         borrow = self._context.backend.borrow
         if borrow is None:
             raise self._wrong_database("a PostgreSQL server")
+        if fast_path is not None:
+            try:
+                with suppress_instrumentation(), borrow(tx, driver, only_text=True) as connection:
+                    result = fast_path(connection, UnverifiedSchema(self._context.identity))
+                if result is not None:
+                    return result
+            except DBAPIError as error:
+                if not str(self._context.backend.errors.code(error)).startswith(_FALLBACK_ERROR_CLASSES):
+                    raise
         with (
             suppress_instrumentation(),
-            borrow(tx, driver) as connection,
+            borrow(tx, driver, only_text=False) as connection,
             self._context.dialect.in_user_transaction(connection),
         ):
             if read_identity(connection) != self._context.identity:
@@ -167,7 +177,7 @@ class UserTransactions:
                 "Retry the transaction from the beginning."
             ) from error
 
-    def _check_backend(self, connection: Connection | AsyncConnection) -> None:
+    def _check_backend(self, connection: Connection) -> None:
         backend = connection.engine.url.get_backend_name()
         if backend not in self._context.backend.schemes:
             raise self._wrong_database(backend)
@@ -228,12 +238,3 @@ def _get_sync_connection(tx: Transaction) -> Connection | None:
     from sqlalchemy.orm import Session
 
     return tx.connection() if isinstance(tx, Session) else None
-
-
-async def _get_connection(tx: Transaction) -> Connection | AsyncConnection:
-    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
-
-    connection = await tx.connection() if isinstance(tx, AsyncSession) else _get_sync_connection(tx) or tx
-    if isinstance(connection, AsyncConnection | Connection):
-        return connection
-    raise InvalidOption("tx= must be a SQLAlchemy Session, AsyncSession, Connection, or AsyncConnection.")

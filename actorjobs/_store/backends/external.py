@@ -20,6 +20,7 @@ from sqlalchemy.exc import DatabaseError, DataError, DBAPIError, IntegrityError
 from sqlalchemy.pool import NullPool
 
 from actorjobs._store.backends.registry import BACKENDS, BY_SCHEME
+from actorjobs._store.commit_hooks import OBSERVED_OPTION
 from actorjobs._store.sql.backend import make_external_dialect
 from actorjobs._store.sql.database import (
     Atomic,
@@ -100,6 +101,7 @@ class ExternalDatabase(Database):
         registry.impls[f"{backend}.external"] = lambda: dialect
         self.url = URL.create(f"{backend}+external", database=name)
         self._engine = create_engine(self.url, creator=connection, poolclass=NullPool, **self._backend.external_options)
+        self._engine.update_execution_options(**{OBSERVED_OPTION: True})
         self._connection = connection
         self._atomic = atomic
         self._renew = renew

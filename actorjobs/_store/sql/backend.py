@@ -9,7 +9,6 @@ from typing import Any, Protocol
 
 from sqlalchemy.engine import URL, Connection, make_url
 
-from actorjobs._model.transaction import Driver
 from actorjobs._store.schema.columns import SchemaAdapter
 from actorjobs._store.sql.credentials import CredentialSource
 from actorjobs._store.sql.database import Database, redact_url
@@ -91,8 +90,11 @@ class Backend:
 
     It receives the driver connection, the topic and the number of due runs.
     """
-    borrow: Callable[[Any, Driver], AbstractContextManager[Connection]] | None = None
-    """A function that wraps a raw driver connection that was passed as `tx=`."""
+    borrow: Callable[..., AbstractContextManager[Connection]] | None = None
+    """A function that wraps a raw driver connection that was passed as `tx=`.
+
+    It receives the connection, its `Driver`, and whether the block executes `only_text`.
+    """
 
     busy_connections: Callable[[URL], int] = lambda _url: 0
     """A function that returns the number of connections that a busy worker holds."""

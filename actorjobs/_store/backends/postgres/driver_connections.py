@@ -6,19 +6,20 @@ about where a connection leads.
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import cache
 from importlib import import_module
 from typing import Any
 
-from sqlalchemy import Connection, Engine, create_engine
+from sqlalchemy import Dialect, Engine, TextClause, create_engine
 from sqlalchemy.dialects import registry
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import NullPool
 from sqlalchemy.util import await_only
 
-from actorjobs._model.transaction import Driver
+from actorjobs._model.transaction import SYNC_DRIVER, Driver
 from actorjobs._store.sql.backend import make_external_dialect
 from actorjobs.errors import InvalidOption
 
@@ -28,33 +29,84 @@ _in_use: set[int] = set()
 
 
 @contextmanager
-def borrow(driver_connection: Any, driver: Driver) -> Generator[Connection]:
+def borrow(driver_connection: Any, driver: Driver, *, only_text: bool) -> Generator[Any]:
     """Wrap a connection, and undo the block's statements if it raises an exception.
 
     Without the savepoint, a database error would abort the caller's transaction, and
     both drivers would then report its commit as a success. For an async driver, use
-    this inside `greenlet_spawn`.
+    this inside `greenlet_spawn`. With `only_text`, the block may execute only text
+    queries, which skip SQLAlchemy.
     """
     if id(driver_connection) in _in_use:  # One operation could roll back the savepoint of another.
         raise InvalidOption("The connection in tx= is in use. Await one call at a time, or use dispatch_many().")
+    direct = _TextConnection(driver_connection, driver)
     _in_use.add(id(driver_connection))
-    token = _connecting.set(driver_connection if driver == "asyncpg" else _DefaultCursors(driver_connection, driver))
+    token = _connecting.set(direct.connection)
     try:
-        with _get_engine(driver).connect() as connection:
-            connection.exec_driver_sql("SAVEPOINT actorjobs")
-            try:
+        direct.run_script("SAVEPOINT actorjobs")
+        try:
+            with nullcontext(direct) if only_text else _get_engine(driver).connect() as connection:
                 yield connection
-            except BaseException:
-                # Bypass SQLAlchemy, which invalidates its connection after a cancellation.
-                with suppress(Exception):  # A lost connection fails the caller's commit too.
-                    result = driver_connection.execute("ROLLBACK TO SAVEPOINT actorjobs; RELEASE SAVEPOINT actorjobs")
-                    if driver != "psycopg":
-                        await_only(result)
-                raise
-            connection.exec_driver_sql("RELEASE SAVEPOINT actorjobs")
+        except BaseException:
+            with suppress(Exception):  # A lost connection fails the caller's commit too.
+                direct.run_script("ROLLBACK TO SAVEPOINT actorjobs; RELEASE SAVEPOINT actorjobs")
+            raise
+        direct.run_script("RELEASE SAVEPOINT actorjobs")
     finally:
         _connecting.reset(token)
         _in_use.discard(id(driver_connection))
+
+
+class CompiledText:
+    """A text statement in the form that a driver accepts."""
+
+    def __init__(self, statement: TextClause, dialect: Dialect) -> None:
+        compiled: Any = statement.compile(dialect=dialect)
+        self.sql = str(compiled)
+        self._processors = {
+            name: compiled.binds[name].type.dialect_impl(dialect).bind_processor(dialect)
+            for name in compiled.positiontup or compiled.params
+        }
+
+    def bind(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Convert the values for the driver, in the order of its positional parameters."""
+        return {name: process(values[name]) if process else values[name] for name, process in self._processors.items()}
+
+
+@cache
+def _compile(statement: TextClause, driver: Driver) -> CompiledText:
+    return CompiledText(statement, _get_engine(driver).dialect)
+
+
+class _TextConnection:
+    """A stand-in for a connection that sends text queries straight to the driver.
+
+    The driver prepares them only if it prepares the application's own queries, so the
+    application's settings for PgBouncer apply.
+    """
+
+    def __init__(self, connection: Any, driver: Driver) -> None:
+        self.connection = connection if driver == "asyncpg" else _DefaultCursors(connection, driver)
+        self._driver: Driver = driver
+
+    def run_script(self, sql: str) -> None:
+        self._call(self.connection.execute, sql)
+
+    def execute(self, statement: TextClause, values: Mapping[str, Any]) -> Any:
+        compiled = _compile(statement, self._driver)
+        parameters = compiled.bind(values)
+        if self._driver == "asyncpg":
+            return self._call(self.connection.fetch, compiled.sql, *parameters.values())
+        cursor = self.connection.cursor()
+        self._call(cursor.execute, compiled.sql, parameters)
+        return self._call(cursor.fetchall)
+
+    def _call(self, method: Callable[..., Any], *arguments: object) -> Any:
+        try:
+            result = method(*arguments)
+            return result if self._driver == SYNC_DRIVER else await_only(result)
+        except Exception as error:
+            raise DBAPIError.instance(None, None, error, Exception) from error
 
 
 class _DefaultCursors:
