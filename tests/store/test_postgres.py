@@ -578,18 +578,3 @@ async def test_notifications_include_their_queue(stores: Stores, store: Store, p
                 break
     await foreign.close()
     assert set(queues) == {None, "mail", "invoices"}
-
-
-async def test_application_transaction_sends_no_notification(store: Store) -> None:
-    """PostgreSQL serializes the commits of transactions that send a notification."""
-    executed: list[str] = []
-
-    def record(_connection: object, _cursor: object, statement: str, *_: object) -> None:
-        executed.append(statement)
-
-    async with AsyncSession(store.engine) as session:
-        event.listen(store.engine.sync_engine, "before_cursor_execute", record)
-        await store.dispatches.insert_all([envelope()], tx=session)
-        await session.commit()
-    assert any("actorjobs_runs" in statement for statement in executed)
-    assert not any("notify" in statement.lower() for statement in executed)

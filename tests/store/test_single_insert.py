@@ -21,6 +21,7 @@ from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.store import Store
 from actorjobs.errors import InvalidOption, StoreUnavailable, TransactionRolledBack, ValueRejected
+from tests.features.test_transaction_kinds import Begin, asyncpg_pool, psycopg_async
 from tests.store.conformance.support import accepted, envelope
 from tests.store.databases import Stores, create_database, drop_database
 from tests.support.waiting import until
@@ -41,8 +42,11 @@ async def verify_engine(store: Store) -> None:
 
 
 @asynccontextmanager
-async def recording(url: str) -> AsyncGenerator[tuple[str, list[str]]]:
-    """Yield the URL of a proxy for PostgreSQL, and the commands that the server completes."""
+async def recording(url: str, *, round_trips: bool = False) -> AsyncGenerator[tuple[str, list[str]]]:
+    """Yield the URL of a proxy for PostgreSQL, and the commands that the server completes.
+
+    With `round_trips`, the word "ready" marks the end of each response.
+    """
     target = make_url(url)
     commands: list[str] = []
 
@@ -58,6 +62,8 @@ async def recording(url: str) -> AsyncGenerator[tuple[str, list[str]]]:
                 body = await reader.readexactly(int.from_bytes(header[1:]) - 4)
                 if header[:1] == b"C":  # CommandComplete
                     commands.append(body.rstrip(b"\0").split()[0].decode())
+                elif header[:1] == b"Z" and round_trips:  # ReadyForQuery
+                    commands.append("ready")
                 writer.write(header + body)
 
     async def serve(from_client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
@@ -105,6 +111,27 @@ async def test_dispatch_is_one_statement_and_at_most_a_notification(postgres_url
             assert await dispatch(idempotency_key="k", key_expires_in=60) == expected("SELECT")
         finally:
             await asyncio.to_thread(engine.dispose)
+
+
+@pytest.mark.parametrize("begin", [asyncpg_pool, psycopg_async])
+async def test_dispatch_on_a_raw_connection_takes_three_round_trips(postgres_url: str, begin: Begin) -> None:
+    async with (
+        recording(postgres_url, round_trips=True) as (url, commands),
+        aj.Runtime(store=postgres_url, jobs=[noop]).client(),
+        begin(url) as tx,
+    ):
+        for number in range(8):  # By the last dispatch, each driver has prepared the statement.
+            commands.clear()
+            await noop.options(tx=tx).dispatch(number)
+        assert commands == ["SAVEPOINT", "ready", "INSERT", "ready", "RELEASE", "ready"]
+
+
+async def test_insert_on_a_raw_connection_is_planned_once(postgres_url: str) -> None:
+    async with aj.Runtime(store=postgres_url, jobs=[noop]).client(), asyncpg_pool(postgres_url) as tx:
+        for number in range(10):
+            await noop.options(tx=tx).dispatch(number)
+        # PostgreSQL always plans the first five executions.
+        assert await tx.fetchval("SELECT generic_plans FROM pg_prepared_statements WHERE statement ~ '^INSERT'") == 5
 
 
 @pytest.mark.parametrize("options", ["", "?prepared_statements=off"])
