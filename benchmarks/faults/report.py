@@ -57,6 +57,7 @@ _POISON: tuple[_Column, ...] = (
 )
 _COLUMNS = {
     "kill": _WORKER_FAULT,
+    "restart": _WORKER_FAULT,
     "term": _WORKER_FAULT,
     "freeze": _WORKER_FAULT,
     "partition": _WORKER_FAULT,
@@ -103,7 +104,8 @@ def update_readme(readme: str, results: Results) -> str:
 
     cells = {
         "Jobs resume after a worker is killed": (
-            f"{span('kill', 'resume_seconds')} s, or {span('kill', 'resume_seconds', '-lease')} s with `lease=3`"
+            f"{span('restart', 'resume_seconds')} s if it restarts, otherwise {span('kill', 'resume_seconds')} s "
+            f"({span('kill', 'resume_seconds', '-lease')} s with `lease=3`)"
         ),
         "Jobs that overlap in a network partition": (
             f"{span('partition', 'overlapping')} with `async def`, "

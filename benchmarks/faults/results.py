@@ -118,6 +118,7 @@ def _accepts_once(outcome: Outcome, _: Result) -> bool:
 
 TARGETS = (
     Target("With `lease=3`, runs resume within 5 s of SIGKILL", "kill", "actorjobs-lease", partial(_resumes_within, 5)),
+    Target("With a restart, runs resume within 10 s of SIGKILL", "restart", "actorjobs", partial(_resumes_within, 10)),
     Target("After SIGTERM, runs resume within 20 s of SIGKILL", "term", "actorjobs", partial(_resumes_within, 20)),
     Target(
         "A poison job kills at most 3 workers before its delay, and interrupts no healthy run more than twice",

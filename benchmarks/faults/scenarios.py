@@ -13,6 +13,7 @@ from benchmarks.faults.analysis import find_resume_seconds
 from benchmarks.faults.cell import Cell
 from benchmarks.faults.evidence import POISON, VICTIM
 from benchmarks.faults.servers import Server
+from benchmarks.faults.workers import RESTART_DELAY
 from benchmarks.systems import POSTGRESQL, RABBITMQ, VALKEY
 from benchmarks.systems.faults import System
 
@@ -92,6 +93,25 @@ async def _kill(current: Round, *, graceful: bool) -> None:
         killed_at = time.time()
         await cell.workers[VICTIM].kill()
         await cell.send_jobs(40)
+        await _observe(cell, since=killed_at, ended_at=killed_at)
+
+    await current.start()
+    await current.each(inject)
+
+
+async def _restart(current: Round) -> None:
+    """Kill the victim, and restart it with the same host name and temporary directory."""
+
+    async def restart(cell: Cell) -> None:
+        await asyncio.sleep(RESTART_DELAY)
+        await cell.workers[VICTIM].start()
+
+    async def inject(cell: Cell) -> None:
+        await _lead_in(cell)
+        killed_at = time.time()
+        await cell.workers[VICTIM].kill()
+        cell.release_long_jobs()  # Otherwise, they would never end on the restarted victim.
+        await asyncio.gather(restart(cell), cell.send_jobs(40))
         await _observe(cell, since=killed_at, ended_at=killed_at)
 
     await current.start()
@@ -216,6 +236,7 @@ _DATABASE = (POSTGRESQL,)
 
 FAULTS = {
     "kill": Fault(partial(_kill, graceful=False)),
+    "restart": Fault(_restart),
     "term": Fault(partial(_kill, graceful=True)),
     "freeze": Fault(partial(_isolate, frozen=True)),
     "partition": Fault(partial(_isolate, frozen=False)),

@@ -230,4 +230,7 @@ def test_published_tables_match_the_saved_results() -> None:
     assert update_page(page, results) == page
     readme = README.read_text(encoding="utf-8")
     assert update_readme(readme, results) == readme
-    assert "| 5 s, or ? s with `lease=3` |" in update_readme(readme, results_of("kill", "actorjobs", PASSING))
+    killed = update_readme(readme, results_of("kill", "actorjobs", PASSING))
+    assert "| ? s if it restarts, otherwise 5 s (? s with `lease=3`) |" in killed
+    restarted = update_readme(readme, results_of("restart", "actorjobs", PASSING))
+    assert "| 5 s if it restarts, otherwise ? s (? s with `lease=3`) |" in restarted
