@@ -59,6 +59,7 @@ spec:
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
       volumes:
+        # This keeps the lock file with which a restarted worker proves that its predecessor died.
         - name: tmp
           emptyDir: {}
 ---
