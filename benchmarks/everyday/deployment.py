@@ -42,6 +42,8 @@ class System:
     module: str
     succeeded: str | None
     """The `FROM` clause that selects the succeeded runs, or `None` if they are not stored."""
+    waiting: str | None = None
+    """The `FROM` clause that selects the waiting runs. Only the workloads with duplicates need it."""
     prepare: str | None = _CHILD
     worker: str = _CHILD
     environment: str | None = None
@@ -54,6 +56,7 @@ ACTORJOBS = System(
     name="this checkout",
     module="actorjobs",
     succeeded="actorjobs_runs WHERE state = 'succeeded'",
+    waiting="actorjobs_runs WHERE state IN ('queued', 'scheduled')",
     prepare="actorjobs db upgrade --store {store}",
     worker="actorjobs worker {app}:runtime --log-level warning",
 )
@@ -75,7 +78,11 @@ HUEY = System(
     environment="huey",
 )
 PGQUEUER = System(
-    name="PgQueuer", module="pgqueuer", succeeded="pgqueuer_log WHERE status = 'successful'", environment="pgqueuer"
+    name="PgQueuer",
+    module="pgqueuer",
+    succeeded="pgqueuer_log WHERE status = 'successful'",
+    waiting="pgqueuer WHERE status = 'queued'",
+    environment="pgqueuer",
 )
 PROCRASTINATE = System(
     name="Procrastinate",
@@ -148,11 +155,15 @@ class Deployment:
 
     def request(self, client: Process, count: int, *, dispatch: bool = True) -> float:
         """Make `count` requests in a client, and return the time at which they began."""
+        numbers = range(self.dispatched, self.dispatched + count) if dispatch else [None] * count
+        self.dispatched += count if dispatch else 0
+        return self.send(client, numbers)
+
+    def send(self, client: Process, numbers: Sequence[int | None]) -> float:
+        """Like `request`, with explicit run numbers that do not count as new runs."""
         assert client.stdin is not None
         assert client.stdout is not None
-        numbers = list(range(self.dispatched, self.dispatched + count)) if dispatch else [None] * count
-        self.dispatched += count if dispatch else 0
-        print(json.dumps(numbers), file=client.stdin, flush=True)
+        print(json.dumps(list(numbers)), file=client.stdin, flush=True)
         with selectors.DefaultSelector() as selector:  # `select()` rejects descriptors above 1,023.
             selector.register(client.stdout, selectors.EVENT_READ)
             reply = client.stdout.readline() if selector.select(TIMEOUT_SECONDS) else ""

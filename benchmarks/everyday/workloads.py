@@ -9,7 +9,7 @@ from __future__ import annotations
 import resource
 import statistics
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
@@ -34,6 +34,8 @@ from benchmarks.systems import MARIADB, POSTGRESQL, SQLITE
 
 Results = dict[str, float]
 Turns = Generator[Results, None, None]
+Requests = Callable[[Process, int], float]
+"""A function that makes a number of requests in a client."""
 
 CHILDREN = 8
 GENERATIONS = 3
@@ -89,38 +91,83 @@ def children(system: System, size: Size) -> Turns:
 
 def dispatch(command: str, system: System, size: Size) -> Turns:
     """Measure a request with a dispatch, and subtract the same request without it."""
+    with deploy(system, POSTGRESQL) as deployment:
+        has_transaction = command in ("django", "tx", "asyncpg")
+        baseline = partial(deployment.request, dispatch=False) if has_transaction else None
+        yield from _measure_requests(deployment, command, size, deployment.request, baseline)
+        _drain(deployment)
 
-    def added(cost: Callable[[bool], float]) -> float:
-        return cost(True) - (cost(False) if command in ("django", "tx") else 0.0)  # Only these have a transaction.
 
-    def statements(dispatch: bool) -> float:
+def duplicates(command: str, system: System, size: Size) -> Turns:
+    """Measure dispatches that all resolve to one waiting run."""
+
+    def repeat(client: Process, count: int) -> float:
+        # A debounce replaces the payload, and delays the run if its number is negative.
+        numbers = range(-count, 0) if command == "debounce" else [0] * count
+        return deployment.send(client, numbers)
+
+    with deploy(system, POSTGRESQL) as deployment:
+        yield from _measure_requests(deployment, command, size, repeat)
+        deployment.request(deployment.start(command), 1)  # This is run 0, which also ends a debounce.
+        [waiting] = deployment.query(f"SELECT count(*) FROM {system.waiting}")
+        deployment.check(waiting == 1, f"Expected the duplicates to leave one run, got {waiting}.")
+        _drain(deployment)
+
+
+def _measure_requests(
+    deployment: Deployment, command: str, size: Size, measured: Requests, baseline: Requests | None = None
+) -> Turns:
+    """Yield the statements and the CPU time of a request, minus those of a baseline request."""
+
+    def added(cost: Callable[[Requests], float]) -> float:
+        return cost(measured) - (0.0 if baseline is None else cost(baseline))
+
+    def statements(requests: Requests) -> float:
         before = proxy.statements
-        deployment.request(counted, 1, dispatch=dispatch)
+        requests(counted, 1)
         time.sleep(SETTLE_SECONDS)
         return proxy.statements - before
 
-    def milliseconds(dispatch: bool) -> float:
+    def milliseconds(requests: Requests) -> float:
         count = size.scaled(100)
         before = machine.precise_cpu_seconds(client.pid, server)
-        deployment.request(client, count, dispatch=dispatch)
+        requests(client, count)
         time.sleep(SETTLE_SECONDS)
         return 1000 * (machine.precise_cpu_seconds(client.pid, server) - before) / count
 
     server = _postgres_pid()
+    # A separate client uses the proxy, so that the proxy does not affect the CPU time.
+    with counting_proxy(deployment.settings.store) as proxy:
+        counted = deployment.start(command, store=proxy.url)
+        measured(counted, 20)
+        time.sleep(SETTLE_SECONDS)
+        yield {"statements added": statistics.median(added(statements) for _ in range(9))}
+        stop(counted)
+    client = deployment.start(command)
+    measured(client, 40)
+    yield {}  # Every system warms up before the first timed turn.
+    for _ in range(3 * size.repeat):
+        yield {"CPU added, client and server, ms": added(milliseconds)}
+
+
+def latency(command: str, system: System, size: Size) -> Turns:
+    """Measure the time from the start of a request until an idle worker starts its run."""
+    count = size.scaled(20)
+    random = Random(1)
     with deploy(system, POSTGRESQL) as deployment:
-        # A separate client uses the proxy, so that the proxy does not affect the CPU time.
-        with counting_proxy(deployment.settings.store) as proxy:
-            counted = deployment.start(command, store=proxy.url)
-            deployment.request(counted, 20)
-            time.sleep(SETTLE_SECONDS)
-            yield {"statements added": statistics.median(added(statements) for _ in range(9))}
-            stop(counted)
+        worker = deployment.start_worker()
         client = deployment.start(command)
-        deployment.request(client, 40)
+        deployment.request(client, size.scaled(10))
+        deployment.wait_until_succeeded(worker)
         yield {}  # Every system warms up before the first timed turn.
-        for _ in range(3 * size.repeat):
-            yield {"CPU added, client and server, ms": added(milliseconds)}
-        _drain(deployment)
+        for _ in range(size.repeat):
+            times: list[float] = []
+            for _ in range(count):
+                # Waiting for each run, or for a fixed time, could fall in step with the polls.
+                time.sleep(random.uniform(0.05, 0.15))
+                times.append(deployment.request(client, 1))
+            deployment.wait_until_succeeded(worker)
+            yield {"dispatch to start, ms": 1000 * _median_latency(deployment, times)}
 
 
 def storage(store: str, system: System, size: Size) -> Turns:
@@ -249,10 +296,9 @@ def trickle(system: System, size: Size) -> Turns:
                 times.append(deployment.request(client, 1))
                 time.sleep(max(times[-1] + TRICKLE_SECONDS - time.monotonic(), 0))
             deployment.wait_until_succeeded(worker)
-            starts = sorted(deployment.starts())[-count:]
-            latency = statistics.median(start.at - at for start, at in zip(starts, times, strict=True))
+            seconds = _median_latency(deployment, times)
             cpu = machine.precise_cpu_seconds(worker.pid) - before
-            yield {"dispatch to start, ms": 1000 * latency, "worker CPU per run, ms": 1000 * cpu / count}
+            yield {"dispatch to start, ms": 1000 * seconds, "worker CPU per run, ms": 1000 * cpu / count}
 
 
 def startup(system: System, size: Size) -> Turns:
@@ -393,6 +439,12 @@ def _drain(deployment: Deployment) -> None:
     stop(worker)
 
 
+def _median_latency(deployment: Deployment, times: Sequence[float]) -> float:
+    """Return the median seconds until the latest runs started, given their dispatch times."""
+    starts = sorted(deployment.starts())[-len(times) :]
+    return statistics.median(start.at - at for start, at in zip(starts, times, strict=True))
+
+
 def _count_bytes(deployment: Deployment, store: str) -> float:
     deadline = time.monotonic() + 12
     while store == MARIADB and deployment.query(_PURGE_LAG)[0] > 2 and time.monotonic() < deadline:
@@ -434,8 +486,13 @@ WORKLOADS = (
     Workload("children", children, POSTGRESQL, (CELERY,)),
     Workload("django", partial(dispatch, "django"), POSTGRESQL, (PROCRASTINATE,)),
     Workload("tx", partial(dispatch, "tx"), POSTGRESQL, (PGQUEUER,)),
+    Workload("asyncpg", partial(dispatch, "asyncpg"), POSTGRESQL, (PGQUEUER,)),
+    Workload("asyncpg", partial(latency, "asyncpg"), POSTGRESQL, (PGQUEUER,)),
     Workload("single", partial(dispatch, "single"), POSTGRESQL, (PGQUEUER,)),
     Workload("key", partial(dispatch, "key"), POSTGRESQL, (PGQUEUER,)),
+    Workload("repeated-key", partial(duplicates, "key"), POSTGRESQL, (PGQUEUER,)),
+    Workload("unique", partial(duplicates, "unique"), POSTGRESQL, (PGQUEUER,)),
+    Workload("debounce", partial(duplicates, "debounce"), POSTGRESQL),
     Workload("storage", partial(storage, POSTGRESQL), POSTGRESQL, (PROCRASTINATE,)),
     Workload("storage", partial(storage, SQLITE), SQLITE),
     Workload("storage", partial(storage, MARIADB), MARIADB),

@@ -12,7 +12,7 @@ import pytest
 from benchmarks.everyday.__main__ import build_rows, measure
 from benchmarks.everyday.deployment import ACTORJOBS, HUEY, System, deploy
 from benchmarks.everyday.wire import counting_proxy
-from benchmarks.everyday.workloads import WORKLOADS, Size, Turns, Workload
+from benchmarks.everyday.workloads import WORKLOADS, Size, Turns, Workload, duplicates
 from benchmarks.harness import servers
 from benchmarks.harness.plan import ROOT
 from benchmarks.harness.trial import TrialFailed
@@ -64,6 +64,14 @@ def test_a_run_that_is_performed_twice_fails_verification() -> None:
         deployment.dispatched = 2
         with pytest.raises(TrialFailed, match="exactly once"):
             deployment.wait_until_succeeded(deployment.start_worker())
+
+
+@pytest.mark.long
+def test_duplicates_that_create_runs_fail_verification(postgres_server: str) -> None:
+    if servers.process(POSTGRESQL) is None:
+        pytest.skip("the PostgreSQL process is not visible")
+    with pytest.raises(TrialFailed, match="Expected the duplicates to leave one run"):
+        list(duplicates("single", ACTORJOBS, Size(1, 0.02)))
 
 
 @pytest.mark.long

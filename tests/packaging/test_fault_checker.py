@@ -152,6 +152,7 @@ PASSING = replace(
     [
         ("kill", {"resume_seconds": 5.1}),
         ("kill", {"overlapping": 1}),
+        ("restart", {"resume_seconds": 10.1}),
         ("term", {"resume_seconds": None}),
         ("term", {"resume_seconds": 20.1}),
         ("term", {"lost": 1}),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from datetime import UTC, datetime
+from importlib import import_module
 from typing import Any
 
 import actorjobs as aj
@@ -83,6 +84,23 @@ async def key() -> None:
         )
 
 
+async def unique() -> None:
+    unique_job = job.options(unique=aj.Unique(["number"]))
+    async with runtime.client():
+        await application.serve_async(lambda number: unique_job.dispatch(number, PAYLOAD))
+
+
+async def debounce() -> None:
+    rule = aj.Unique(["data"], while_="queued", on_conflict="replace")
+
+    async def request(number: int | None) -> None:
+        assert number is not None
+        await job.options(unique=rule, delay=_HOUR if number < 0 else 0).dispatch(number, PAYLOAD)
+
+    async with runtime.client():
+        await application.serve_async(request)
+
+
 async def tx() -> None:
     from sqlalchemy import text
     from sqlalchemy.ext.asyncio import AsyncSession
@@ -93,6 +111,18 @@ async def tx() -> None:
             if number is not None:
                 await job.options(tx=session).dispatch(number, PAYLOAD)
 
+    async with runtime.client():
+        await application.serve_async(request)
+
+
+async def asyncpg() -> None:
+    async def request(number: int | None) -> None:
+        async with connection.transaction():
+            await connection.execute(INSERT_ORDER)
+            if number is not None:
+                await job.options(tx=connection).dispatch(number, PAYLOAD)
+
+    connection = await import_module("asyncpg").connect(SETTINGS.store)
     async with runtime.client():
         await application.serve_async(request)
 

@@ -51,8 +51,11 @@ async def bulk() -> None:
 
 
 async def key() -> None:
+    async def request(number: int | None) -> None:
+        await queries.enqueue("work", _encode(number), dedupe_key=f"order-{number}", on_conflict="skip")
+
     _, queries = await _connect()
-    await application.serve_async(lambda number: queries.enqueue("work", _encode(number), dedupe_key=f"order-{number}"))
+    await application.serve_async(request)
 
 
 async def tx() -> None:
@@ -64,3 +67,8 @@ async def tx() -> None:
 
     connection, queries = await _connect()
     await application.serve_async(request)
+
+
+# PgQueuer has one kind of deduplication, and its transactions are always on a raw connection.
+unique = key
+asyncpg = tx
