@@ -140,7 +140,7 @@ def _describe_setup(results: Results) -> str:
         for system in results.systems.values()
     ]
     return (
-        f"Measured on {results.started_at[:10]} with actorjobs at commit {commits}.\n"
+        f"Last measured on {results.started_at[:10]} with actorjobs at commit {commits}.\n"
         f"Versions: Python {results.machine['python']}, {servers}.\n"
         f"The machine had {results.machine['cores']} cores and a load average of "
         f"{min(loads):.0f} to {max(loads):.0f}.\n\n{table(['System', 'Versions', 'Settings'], rows)}"
