@@ -117,12 +117,12 @@ async def tx() -> None:
 
 async def asyncpg() -> None:
     async def request(number: int | None) -> None:
-        async with connection.transaction():
-            await connection.execute(INSERT_ORDER)
+        async with raw_connection.transaction():
+            await raw_connection.execute(INSERT_ORDER)
             if number is not None:
-                await job.options(tx=connection).dispatch(number, PAYLOAD)
+                await job.options(tx=raw_connection).dispatch(number, PAYLOAD)
 
-    connection = await import_module("asyncpg").connect(SETTINGS.store)
+    raw_connection = await import_module("asyncpg").connect(SETTINGS.store)
     async with runtime.client():
         await application.serve_async(request)
 
