@@ -152,6 +152,7 @@ PASSING = replace(
     [
         ("kill", {"resume_seconds": 5.1}),
         ("kill", {"overlapping": 1}),
+        ("restart", {"resume_seconds": 10.1}),
         ("term", {"resume_seconds": None}),
         ("term", {"resume_seconds": 20.1}),
         ("term", {"lost": 1}),
@@ -230,4 +231,7 @@ def test_published_tables_match_the_saved_results() -> None:
     assert update_page(page, results) == page
     readme = README.read_text(encoding="utf-8")
     assert update_readme(readme, results) == readme
-    assert "| 5 s, or ? s with `lease=3` |" in update_readme(readme, results_of("kill", "actorjobs", PASSING))
+    killed = update_readme(readme, results_of("kill", "actorjobs", PASSING))
+    assert "| ? s if it restarts, otherwise 5 s (? s with `lease=3`) |" in killed
+    restarted = update_readme(readme, results_of("restart", "actorjobs", PASSING))
+    assert "| 5 s if it restarts, otherwise ? s (? s with `lease=3`) |" in restarted
