@@ -5,8 +5,9 @@ Use these functions instead of `executemany`, which MySQL's drivers send row by 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
+from weakref import WeakKeyDictionary
 
 from sqlalchemy import Column, ColumnElement, Connection, Insert, Table, update
 
@@ -21,10 +22,33 @@ Change: TypeAlias = tuple[Values, Values]
 """The values that identify some rows, and their new values. The first column must start an index."""
 
 
+def cache_per_query(derive: Callable[..., Any]) -> Callable[..., Any]:
+    """Cache the statements that a function derives from a query, for as long as that query exists.
+
+    Building a statement costs more than executing it, so frequent callers should reuse
+    their queries. The function's other arguments must be constants, and it must return a
+    new statement.
+    """
+    caches = WeakKeyDictionary[Any, dict[object, Any]]()
+
+    def get_statement(query: Any, *arguments: object) -> Any:
+        statements = caches.setdefault(query, {})
+        if arguments not in statements:
+            statements[arguments] = derive(query, *arguments)
+        return statements[arguments]
+
+    return get_statement
+
+
 def fetch_among(connection: Connection, query: Any, column: ColumnElement[Any], values: Iterable[str]) -> list[Values]:
     """Return the rows of a query whose `column` has one of these values."""
     pages = batched(sorted(set(values)), MAX_LIST_SIZE)
-    return [row for page in pages for row in connection.execute(query.where(among(column, page))).mappings()]
+    return [row for page in pages for row in connection.execute(_restrict(query, column), {"ids": page}).mappings()]
+
+
+@cache_per_query
+def _restrict(query: Any, column: ColumnElement[Any]) -> Any:
+    return query.where(among(column))
 
 
 def lock_rows(connection: Connection, query: Any, ids: Iterable[str], *, shared: bool = False) -> list[Values]:
@@ -33,9 +57,14 @@ def lock_rows(connection: Connection, query: Any, ids: Iterable[str], *, shared:
     Claims and settlements lock a row before its index entries. On MySQL, a lock taken
     through any index but the primary key reverses that order, and can deadlock.
     """
+    return fetch_among(connection, as_locking(query, shared), query.selected_columns.id, ids)
+
+
+@cache_per_query
+def as_locking(query: Any, shared: bool) -> Any:
+    """Make a query lock its rows by their primary key, in ID order."""
     column = query.selected_columns.id
-    query = force_index(query, column.table, "PRIMARY")
-    return fetch_among(connection, query.order_by(column).with_for_update(read=shared), column, ids)
+    return force_index(query, column.table, "PRIMARY").order_by(column).with_for_update(read=shared)
 
 
 def insert_rows(connection: Connection, statement: Insert, rows: Sequence[Values]) -> None:

@@ -10,6 +10,7 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from types import MappingProxyType
 from typing import Any, ClassVar, TypeAlias
 
@@ -145,7 +146,7 @@ class SchemaAdapter:
         return to_bytes
 
     def delete_among(self, connection: Connection, column: Column[str], values: Sequence[str]) -> None:
-        connection.execute(column.table.delete().where(among(column, values)))
+        connection.execute(_build_delete(column), {"ids": list(values)})
 
     def insert_rows(self, connection: Connection, statement: Insert, rows: Sequence[Values]) -> None:
         connection.execute(statement, rows)
@@ -163,10 +164,20 @@ class SchemaAdapter:
         Each of `rows` has the values of the `matched` columns, then those of the
         `assigned` columns. PostgreSQL's drivers pipeline an `executemany`.
         """
-        statement = table.update() if assigned else table.delete()
-        conditions = (table.c[name] == bindparam(f"of_{name}") for name in matched)
+        statement = _build_write(table, tuple(matched), delete=not assigned)
         names = [*(f"of_{name}" for name in matched), *assigned]
-        connection.execute(statement.where(*conditions), [dict(zip(names, row, strict=True)) for row in rows])
+        connection.execute(statement, [dict(zip(names, row, strict=True)) for row in rows])
+
+
+@cache
+def _build_delete(column: Column[str]) -> Any:
+    return column.table.delete().where(among(column))
+
+
+@cache
+def _build_write(table: Table, matched: tuple[str, ...], *, delete: bool) -> Any:
+    statement = table.delete() if delete else table.update()
+    return statement.where(*(table.c[name] == bindparam(f"of_{name}") for name in matched))
 
 
 ADAPTERS = defaultdict[str, SchemaAdapter](SchemaAdapter)

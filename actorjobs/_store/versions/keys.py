@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cache
 from operator import itemgetter
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from sqlalchemy import Connection, select
 
@@ -41,7 +42,7 @@ def fetch_in_ranges(
     ids = context.dialect.find_by_key(connection, context.namespace, column, ranges, latest=latest) if ranges else ()
     if not ids:
         return [[] for _ in wanted]
-    query = select(*runs.c[*dict.fromkeys(("id", "tenant", "job", column, *columns))])
+    query = _build_query(column, *columns)
     fetched = context.fetch_by_id(connection, query, ids, lock=lock, latest=latest).values()
     # A key may have changed between the two queries, so only the fetched value counts.
     position = itemgetter("tenant", "job", column)
@@ -52,6 +53,11 @@ def fetch_in_ranges(
         return rows[bisect_left(positions, (tenant, job, low)) : bisect_right(positions, (tenant, job, high))]
 
     return [sorted(find(*keys), key=itemgetter("id")) for keys in wanted]
+
+
+@cache
+def _build_query(*columns: str) -> Any:
+    return select(*runs.c[*dict.fromkeys(("id", "tenant", "job", *columns))])
 
 
 def fetch_holders(

@@ -26,6 +26,7 @@ from actorjobs.errors import PayloadInvalid, RunStateConflict
 
 MAX_CACHED_STEPS: Final = 32
 _NAMED_DISPATCH: Final = effect_digest(("", None))
+_PARENTS = select(*runs.c["id", "attempt", "replay_of"])
 
 _ContentKey: TypeAlias = tuple[object, tuple[str, str]]
 """The digest or the normalized arguments of a dispatch, and the position of its key."""
@@ -142,7 +143,7 @@ class StepKeys:
     def _fetch_parents(self, connection: Connection, run_ids: set[str]) -> dict[str, Row]:
         """Fetch these runs, the runs that they replay, and so on."""
         parents: dict[str, Row] = {}
-        while rows := self._context.fetch_by_id(connection, select(*runs.c["id", "attempt", "replay_of"]), run_ids):
+        while rows := self._context.fetch_by_id(connection, _PARENTS, run_ids):
             parents |= rows
             run_ids = {row["replay_of"] for row in rows.values() if row["replay_of"]}.difference(parents)
         return parents

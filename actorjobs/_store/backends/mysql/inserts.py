@@ -35,6 +35,7 @@ MAY_RESTART = "actorjobs_may_restart"
 
 _INDEXES: dict[KeyColumn, str] = {"idempotency_key": "actorjobs_runs_key", "unique_digest": "actorjobs_runs_unique"}
 _LOCK_ORDER = (*_INDEXES, "tenant", "job", "id")
+_KEYS = select(*runs.c[*_LOCK_ORDER])
 
 _Key: TypeAlias = tuple[str, str, str, str]
 """A column, a tenant, a job, and the column's value."""
@@ -125,7 +126,7 @@ class Insertion:
             return set(self._select(found, "LOCK IN SHARE MODE"))
         held = set(found)
         if replaces or self._in_snapshot:
-            rows = lock_rows(self._connection, select(*runs.c[*_LOCK_ORDER]), found.values(), shared=not replaces)
+            rows = lock_rows(self._connection, _KEYS, found.values(), shared=not replaces)
             held = {key for row in rows for key in _list_keys(row)}
         # Wait for uncommitted holders here, because a waiting `INSERT` blocks neighboring
         # keys with a gap lock. Under REPEATABLE READ, this query would do so too.
