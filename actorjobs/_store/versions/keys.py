@@ -14,6 +14,7 @@ from actorjobs._jobs.versions.payloads import has_same_arguments
 from actorjobs._model.payload_fingerprint import has_same_body_format, is_same_payload
 from actorjobs._model.run import Envelope
 from actorjobs._store.context import StoreContext
+from actorjobs._store.schema.bulk import as_locking
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.dialect import KeyColumn, KeyRange
 from actorjobs._store.sql.new_rows import NewRun, digest_at
@@ -38,13 +39,18 @@ def fetch_in_ranges(
     The rows have `id`, `tenant`, `job`, the key, and `columns`. With `latest`, the
     snapshot of a caller's transaction is ignored, which takes gap locks on MySQL.
     """
+    if not wanted:
+        return []
     ranges = set(wanted)
-    ids = context.dialect.find_by_key(connection, context.namespace, column, ranges, latest=latest) if ranges else ()
-    if not ids:
-        return [[] for _ in wanted]
     query = _build_query(column, *columns)
-    fetched = context.fetch_by_id(connection, query, ids, lock=lock, latest=latest).values()
-    # A key may have changed between the two queries, so only the fetched value counts.
+    final_query = as_locking(query, False) if lock else query
+    stored = context.dialect.fetch_by_key(connection, context.namespace, column, ranges, final_query)
+    if stored is None:
+        ids = context.dialect.find_by_key(connection, context.namespace, column, ranges, latest=latest)
+        fetched = list(context.fetch_by_id(connection, query, ids, lock=lock, latest=latest).values())
+    else:
+        fetched = [row if context.cipher.keys is None else context.cipher.decrypt_row(row) for row in stored]
+    # A key may have changed before its run was read or locked, so only the fetched value counts.
     position = itemgetter("tenant", "job", column)
     rows = sorted((row for row in fetched if row[column] is not None), key=position)
     positions = list(map(position, rows))
