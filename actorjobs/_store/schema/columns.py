@@ -146,7 +146,7 @@ class SchemaAdapter:
         return to_bytes
 
     def delete_among(self, connection: Connection, column: Column[str], values: Sequence[str]) -> None:
-        connection.execute(_build_delete(column), {"ids": list(values)})
+        connection.execute(column.table.delete().where(among(column, values)))
 
     def insert_rows(self, connection: Connection, statement: Insert, rows: Sequence[Values]) -> None:
         connection.execute(statement, rows)
@@ -167,11 +167,6 @@ class SchemaAdapter:
         statement = _build_write(table, tuple(matched), delete=not assigned)
         names = [*(f"of_{name}" for name in matched), *assigned]
         connection.execute(statement, [dict(zip(names, row, strict=True)) for row in rows])
-
-
-@cache
-def _build_delete(column: Column[str]) -> Any:
-    return column.table.delete().where(among(column))
 
 
 @cache
