@@ -25,7 +25,7 @@ Change: TypeAlias = tuple[Values, Values]
 def cache_per_query(derive: Callable[..., Any]) -> Callable[..., Any]:
     """Cache the statements that a function derives from a query, for as long as that query exists.
 
-    Building a statement costs more than executing it, so frequent callers should reuse
+    Building a statement and its cache key is expensive, so frequent callers should reuse
     their queries. The function's other arguments must be constants, and it must return a
     new statement.
     """
