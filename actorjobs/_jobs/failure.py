@@ -1,6 +1,6 @@
 """The payload of a job's `on_failure` callback."""
 
-# `Failure` reads the private members of jobs and contexts, as a run's handle does.
+# `Failure` reads the private members of contexts, as a run's handle does.
 # pyright: reportPrivateUsage=false
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from actorjobs._jobs.dispatch.request import ArgsDispatchable, JobClass
 from actorjobs._jobs.dispatch.routing import find_dispatcher
 from actorjobs._jobs.payloads import ParametersPayload
 from actorjobs._model.run import RAW_VERSION, Run
-from actorjobs._support.framework_hooks import definition_adapters
+from actorjobs._support.framework_hooks import find_definition
 from actorjobs.errors import InvalidOption, describe
 
 P = TypeVar("P", bound=BaseModel)
@@ -85,8 +85,7 @@ class Failure(BaseModel, frozen=True):
             EncryptionKeyMissing: The key that encrypted the run is not configured.
             RunNotFound: The run has been deleted.
         """  # noqa: DOC501
-        adapt = definition_adapters.get(job.__class__)
-        definition = getattr(job, "_definition", None) if adapt is None else adapt(job)
+        definition = find_definition(job)
         if definition is None:
             raise InvalidOption(
                 f"Expected the job {self.job!r}, got {describe(job)}. Pass the function or class itself."

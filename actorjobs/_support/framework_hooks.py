@@ -143,3 +143,9 @@ def find_test_thread() -> ThreadBridge | None:
         if loop is asyncio.get_running_loop():
             return bridge
     return None
+
+
+def find_definition(job: object) -> Any:
+    """Return the definition of a job or of a framework's task, or `None` for any other value."""
+    adapt = definition_adapters.get(job.__class__)
+    return getattr(job, "_definition", None) if adapt is None else adapt(job)
