@@ -70,6 +70,8 @@ class _KeySpec:
     """The serialized `Unique` rule, if the value is the run's unique key."""
     weighted: Rate | None = None
     """The key's rate limit, if its cost is not 1."""
+    cost_digest: str = ""
+    """The digest of the `cost=` of `weighted`."""
 
     @property
     def template(self) -> str:
@@ -293,8 +295,9 @@ class Partitions:
                     f"The limit key {name!r} of {owner} is declared with different cost= values. "
                     "Give one of the limits another key=."
                 )
-            weighted = rates[name] if name in rates and rates[name].cost != 1 else None
-            specs[name] = _KeySpec(name=name, by=limit.by, is_hidden=bool(limit.fields & hidden), weighted=weighted)
+            specs[name] = _KeySpec(name=name, by=limit.by, is_hidden=bool(limit.fields & hidden))
+            if name in rates and rates[name].cost != 1:
+                specs[name] = replace(specs[name], weighted=rates[name], cost_digest=digest_cost(rates[name]))
         # Keys that many runs share come first. The store relies on this order when it scans partitions.
         return tuple(sorted(specs.values(), key=lambda spec: (spec.by is not None, spec.name)))
 
@@ -484,6 +487,7 @@ class Partitions:
         order_name = self.order_name(run.job, run.queue, strict=strict)
         ordered_by = None
         rates: dict[str, Rate] = {}
+        digests: dict[str, str] = {}
         for spec in self._declared_keys(run.job, run.queue):
             is_ordered = spec.name == order_name
             key = self._compute_limit_key(spec, run, strict, ordered=is_ordered)
@@ -493,6 +497,7 @@ class Partitions:
                 ordered_by = key
             if spec.weighted is not None:
                 rates[key] = spec.weighted
+                digests[key] = spec.cost_digest
         fairness_key = None
         if run.queue in self._fair_by:
             fairness_key = format_value(self._resolve_value(self._fair_by[run.queue], run, strict))
@@ -504,7 +509,7 @@ class Partitions:
             ordered_by=ordered_by,
             holds_order=_holds_order(self._get_ordered(run.job, run.queue)),
             chunk_key=self._compute_chunk_key(run, strict),
-            weighted=tuple((key, digest_cost(rates[key])) for key in weighted),
+            weighted=tuple((key, digests[key]) for key in weighted),
         )
         costs = " ".join(str(to_units(self._read_cost(rates[key], run))) for key in weighted)
         return Placement(partition_key.format(), costs or None)
@@ -661,7 +666,7 @@ def _read_field(name: str, run: Envelope) -> object:
 
 
 def _list_weighted(specs: Iterable[_KeySpec]) -> tuple[tuple[str, str], ...]:
-    return tuple((spec.template, digest_cost(spec.weighted)) for spec in specs if spec.weighted is not None)
+    return tuple((spec.template, spec.cost_digest) for spec in specs if spec.weighted is not None)
 
 
 def _imply_order(job: Definition, queue: Queue | None) -> Ordered | None:
