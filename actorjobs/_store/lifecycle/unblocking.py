@@ -26,7 +26,7 @@ from actorjobs._codec.encryption import is_encrypted
 from actorjobs._jobs.versions.links import merge_result
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lifecycle import is_result_rejected
-from actorjobs._model.merging import COMMIT, DUPLICATE_REASON
+from actorjobs._model.merging import DUPLICATE_REASON
 from actorjobs._model.run import BatchState, RunState, is_run_id
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.dependencies.batches import (
@@ -49,7 +49,7 @@ from actorjobs._store.dependencies.graph import (
 from actorjobs._store.dependencies.successors import find_current_holders, restore_dependents, substitute
 from actorjobs._store.durable.inbox import adopt_messages
 from actorjobs._store.durable.wakeups import signal_waits
-from actorjobs._store.lifecycle.deferral import DISPATCH_ORDER, find_overtaking
+from actorjobs._store.lifecycle.deferral import DISPATCH_ORDER, IS_DECLARED, build_commit_dependencies, find_overtaking
 from actorjobs._store.lifecycle.transitions import Cause, finish_blocked
 from actorjobs._store.lifecycle.uniqueness import describe_as_dispatch, start_unique
 from actorjobs._store.records import RunSummary, UnblockResult
@@ -346,7 +346,7 @@ _DEPENDENCIES = (
         func.coalesce(batches.c.state, upstream_runs.c.state).label("state"),
     )
     .select_from(WITH_UPSTREAM)
-    .where(dependencies.c.depends_on_id != COMMIT)
+    .where(IS_DECLARED)
 )
 
 
@@ -358,7 +358,7 @@ def _fetch_dependencies(connection: Connection, query: Any) -> list[Dependency]:
 _UNMET = (
     select(dependencies.c.dependent_id, dependencies.c.depends_on_id, upstream_runs.c.state, batches.c.id)
     .select_from(WITH_UPSTREAM)
-    .where(among(dependencies.c.dependent_id), dependencies.c.depends_on_id != COMMIT)
+    .where(among(dependencies.c.dependent_id), IS_DECLARED)
     .where(or_(upstream_runs.c.state.is_(None), upstream_runs.c.state != RunState.SUCCEEDED.value))
     .where(or_(batches.c.state.is_(None), batches.c.state != BatchState.SUCCEEDED.value))
 )
@@ -431,7 +431,7 @@ def _start_unique(
     for run_id, other in duplicates.items():
         causes[run_id] = Cause(f"{DUPLICATE_REASON} {other}, which does the work instead")
     canceled = _finish(connection, causes, RunState.CANCELED, now)
-    delete_rows(connection, dependencies, ({"depends_on_id": COMMIT, "dependent_id": run_id} for run_id in duplicates))
+    delete_rows(connection, dependencies, build_commit_dependencies(duplicates))
     substitute(context, connection, [(rows[run_id], other) for run_id, other in duplicates.items()])
     return canceled
 
