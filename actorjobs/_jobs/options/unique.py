@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, TypeAlias, cast
 import orjson
 
 from actorjobs._codec import decode, encode
+from actorjobs._model.merging import TIMING_KEY
 from actorjobs._model.run import Envelope
 from actorjobs._model.unique_digest import HASH_LENGTH, DigestKind, UniqueDigest
 from actorjobs._support.clock import Duration, seconds
@@ -137,7 +138,7 @@ class Unique:
         arguments = dict(cast("Mapping[str, Any]", data))
         arguments.pop("at", None)  # Added by `envelope_for_tick` for scheduled runs.
         arguments.pop("defaults", None)  # Added for chain links with a partial payload.
-        arguments.pop("timing", None)  # Added for deferred runs.
+        arguments.pop(TIMING_KEY, None)  # Added for deferred runs.
         arguments.pop("optional", None)  # Added by `with_optional_fields`.
         unknown = arguments.keys() - _FIELDS
         if unknown:
