@@ -92,6 +92,8 @@ class RunningAttempt:
     """The attempts that share this attempt's call, if it performs a chunk."""
     advanced: frozenset[str] = frozenset()
     """The sources of the attempt's new progress. See `record_progress`."""
+    recorded_timeout: float | None = None
+    """The value of `Settlement.timeout`. A durable job applies it to each step instead of the call."""
 
     def __init__(self, *, claim: Claim, slot: Slot, span: AttemptSpan | None, claimed_at: float, clock: Clock) -> None:
         """Create an attempt.
@@ -258,6 +260,7 @@ class RunningAttempt:
             claim=self.claim,
             outcome=result.outcome,
             decision=decide(self.counters, result),
+            timeout=self.recorded_timeout,
             suspension=result.suspension,
             result=result.value,
             error=result.error,

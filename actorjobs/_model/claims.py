@@ -85,7 +85,7 @@ class Claim(AttemptCounters):
     root_traceparent: str | None = None
     """The span of the latest attempt that started a trace, which retries continue."""
     attempt_timeout: float | None = None
-    """The timeout to record with the run. `timeout` is only the dispatch's override."""
+    """The timeout of the previous attempt. `timeout` is only the dispatch's override."""
     followers: tuple[Claim, ...] = ()
     """The other runs to perform in the same call of the handler."""
 
@@ -148,6 +148,7 @@ class Settlement:
     """The outcome of an attempt and the resulting change to its run.
 
     Attributes:
+        timeout: The timeout in seconds to record with the run.
         result: The handler's result as JSON text.
         started_after: Seconds between the claim and the start of the handler.
         seconds: The duration of the attempt.
@@ -161,6 +162,7 @@ class Settlement:
     claim: Claim
     outcome: Outcome
     decision: Decision
+    timeout: float | None = None
     result: str | None = None
     error: ErrorInfo | None = None
     actor: str | None = None
@@ -208,4 +210,4 @@ class Settlement:
 def release_claim(claim: Claim) -> Settlement:
     """Build the settlement that releases a claim whose handler never started."""
     decision = decide(claim, AttemptResult(outcome=Outcome.INTERRUPTED))
-    return Settlement(claim=claim, outcome=Outcome.INTERRUPTED, decision=decision)
+    return Settlement(claim=claim, outcome=Outcome.INTERRUPTED, decision=decision, timeout=claim.attempt_timeout)

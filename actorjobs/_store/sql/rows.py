@@ -272,7 +272,7 @@ def settled_row(settlement: Settlement, cipher: Cipher) -> dict[str, Any]:
         "failures": decision.failures,
         "lost_attempts": decision.lost_attempts,
         "max_attempts": claim.max_attempts,
-        "attempt_timeout": claim.attempt_timeout,
+        "attempt_timeout": settlement.timeout,
         "reason": decision.reason,
         "result": settlement.result,
         "error": None if error is None else encode_error(error),
