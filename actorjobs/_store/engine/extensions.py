@@ -57,7 +57,7 @@ class AdmissionPolicy(Protocol):
         lock_timeout: float,
         *,
         in_user_tx: bool,
-        has_conflict: bool = False,
+        has_conflict: bool,
     ) -> AdmissionResult:
         """Insert each row, or resolve its envelope to an existing run or an error.
 
