@@ -23,7 +23,7 @@ from actorjobs._store.context import Repository, StoreContext
 from actorjobs._store.sql.database import Atomic, aborted_error, unavailable_error, value_rejected
 from actorjobs._store.sql.dialect import UnverifiedSchema
 from actorjobs._store.sql.migrate import read_identity
-from actorjobs.errors import InvalidOption, TransactionRolledBack
+from actorjobs.errors import InvalidOption, StoreUnavailable, TransactionRolledBack
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 T = TypeVar("T")
@@ -106,6 +106,12 @@ class UserTransactions:
         except (DBAPIError, PoolTimeout, OSError) as error:
             if isinstance(error, DBAPIError) and self._context.database.is_data_error(error):
                 raise value_rejected(error) from error
+            errors = self._context.backend.errors
+            if isinstance(error, DBAPIError) and errors.code(error) in errors.retryable:  # Only raw connections.
+                raise StoreUnavailable(
+                    "This call was undone after a serialization failure or deadlock, and your transaction is still "
+                    "open. Repeating only the call may fail again, so retry the transaction from the beginning."
+                ) from error
             raise unavailable_error(error, self._context.database) from error
 
     def _run_on_driver_connection(

@@ -254,6 +254,59 @@ async def test_canceled_dispatch_leaves_the_transaction_usable(postgres_url: str
         assert await count_runs(runtime) == 2
 
 
+async def test_error_leaves_a_transaction_usable_that_prepares_everything(postgres_url: str) -> None:
+    async with (
+        aj.Runtime(store=postgres_url, jobs=[mail]).client() as runtime,
+        await psycopg.AsyncConnection.connect(postgres_url, prepare_threshold=0) as tx,
+    ):
+        await mail.options(tx=tx, idempotency_key="once").dispatch(1)
+        with pytest.raises(aj.IdempotencyConflict):
+            await mail.options(tx=tx, idempotency_key="once").dispatch(2)
+        await tx.commit()
+        assert await count_runs(runtime) == 1
+
+
+@pytest.mark.parametrize("command", ["SAVEPOINT", "RELEASE"])
+async def test_cancellation_does_not_interrupt_the_savepoint(postgres_url: str, command: str) -> None:
+    """A canceled command would abort the transaction, whose commit would then save nothing."""
+    is_sent = asyncio.Event()
+
+    class SlowConnection(psycopg.AsyncConnection[Any]):
+        async def execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
+            if is_armed and query.startswith(command):
+                is_sent.set()
+                query = f"SELECT pg_advisory_xact_lock(1); {query}"
+            return await super().execute(query, *arguments, **options)
+
+    is_armed = False
+    async with (
+        aj.Runtime(store=postgres_url, jobs=[mail]).client() as runtime,
+        await SlowConnection.connect(postgres_url) as tx,
+    ):
+        kept = await mail.options(tx=tx).dispatch(1)
+        is_armed = True
+        async with asyncpg_pool(postgres_url) as holder:
+            await holder.execute("SELECT pg_advisory_xact_lock(1)")
+            dispatch = asyncio.create_task(mail.options(tx=tx).dispatch(2))
+            await is_sent.wait()
+            await becomes(lambda: holder.fetchval("SELECT count(*) FROM pg_locks WHERE objid = 1 AND NOT granted"))
+            dispatch.cancel()
+            await asyncio.wait({dispatch}, timeout=0.2)  # This gives a cancellation time to reach the server.
+        with pytest.raises(asyncio.CancelledError):
+            await dispatch
+        await tx.commit()
+        assert await runtime.runs.get(kept.id)
+
+
+async def test_serialization_failure_says_to_retry_the_transaction(postgres_url: str) -> None:
+    async with aj.Runtime(store=postgres_url, jobs=[mail]).client(), asyncpg_pool(postgres_url) as tx:
+        await tx.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        await mail.options(idempotency_key="once").dispatch(1)
+        with pytest.raises(aj.StoreUnavailable, match=r"still open.*retry the transaction"):
+            await mail.options(tx=tx, idempotency_key="once").dispatch(1)
+        assert await tx.fetchval("SELECT 1") == 1
+
+
 def test_synchronous_code_uses_psycopg(postgres_url: str) -> None:
     with aj.Runtime(store=postgres_url, jobs=[approve]).client_sync() as runtime, psycopg.connect(postgres_url) as tx:
         for end in (tx.rollback, tx.commit):

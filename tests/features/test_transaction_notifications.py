@@ -244,6 +244,17 @@ async def test_no_further_privilege_is_needed(postgres_server: str, begin: Begin
         await drop_database(postgres_server, url)
 
 
+async def test_nothing_is_sent_with_a_lock_timeout(postgres_url: str, begin: Begin) -> None:
+    """The timeout would fail a commit that waits for another notifying commit."""
+    async with aj.Runtime(store=postgres_url, jobs=[mail]).client() as client, listening(postgres_url) as collect:
+        for lock_timeout, expected in (("5s", 0), ("0", 4)):
+            async with begin(postgres_url) as tx:
+                await execute(tx, f"SET LOCAL lock_timeout = '{lock_timeout}'")
+                for option in ({}, {}, {"idempotency_key": lock_timeout}, {"unique": aj.Unique()}):
+                    await client.dispatch(mail.options(**option).envelope(lock_timeout), tx=tx)
+            assert len(await collect()) == expected
+
+
 async def test_two_phase_commit_succeeds(postgres_programs: Path) -> None:
     async with PostgresServer(postgres_programs, settings="-c max_prepared_transactions=1") as server:
         await migrate(server.url)

@@ -122,6 +122,7 @@ _BATCH_EDGES = (
     ),
     select(batches.c.parent, batches.c.id),
 )
+_DEPENDENCIES = select(dependencies)
 _JOURNALED = select(runs.c.id).where(text(HAS_STEPS_SQL))
 
 
@@ -133,7 +134,7 @@ def find_journaled(connection: Connection, run_ids: Collection[str]) -> set[str]
 def find_dependents(connection: Connection, ids: Iterable[str]) -> defaultdict[str, set[str]]:
     """Return the IDs of the runs and batches that depend directly on each of these IDs."""
     dependents = defaultdict[str, set[str]](set)
-    for row in fetch_among(connection, select(dependencies), dependencies.c.depends_on_id, ids):
+    for row in fetch_among(connection, _DEPENDENCIES, dependencies.c.depends_on_id, ids):
         dependents[row["depends_on_id"]].add(row["dependent_id"])
     return dependents
 

@@ -72,6 +72,8 @@ CORRUPT_INPUT_REASON = "corrupt: the payload or the result of a dependency canno
 _TIMING_COLUMNS = ("state", "available_at", "expires_at", "expires_in", "uniqueness_config")
 """The columns that a deferred run gets back when it acquires its unique key."""
 
+_RUNS = select(runs)
+_BLOCKED_RUNS = _RUNS.where(*IS_BLOCKED)
 _ANY_PENDING = text(f"""
 SELECT 'dependency' FROM (SELECT depends_on_id FROM actorjobs_dependencies LIMIT 1) found
 UNION ALL
@@ -411,7 +413,7 @@ def _start_unique(
     Returns:
         The runs that were canceled because they could not acquire their keys.
     """
-    rows = context.fetch_by_id(connection, select(runs), values, lock=True)
+    rows = context.fetch_by_id(connection, _RUNS, values, lock=True)
     new: list[NewRun] = []
     causes: dict[str, Cause] = {}
     updates = dict(values)
@@ -440,7 +442,7 @@ def _finish(connection: Connection, causes: Mapping[str, Cause], state: RunState
     """Cancel or dead-letter blocked runs. They keep their dependencies, which a retry checks again."""
     if not causes:
         return []
-    rows = lock_rows(connection, select(runs).where(*IS_BLOCKED), causes)
+    rows = lock_rows(connection, _BLOCKED_RUNS, causes)
     if rows:
         finish_blocked(connection, rows, state, now, causes)
     return [replace(row_to_summary(row), state=state) for row in rows]

@@ -6,13 +6,15 @@ about where a connection leads.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Mapping
+import asyncio
+from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from typing import Any
 
+from anyio import CancelScope
 from sqlalchemy import Dialect, Engine, TextClause, create_engine
 from sqlalchemy.dialects import registry
 from sqlalchemy.exc import DBAPIError
@@ -90,7 +92,13 @@ class _TextConnection:
         self._driver: Driver = driver
 
     def run_script(self, sql: str) -> None:
-        self._call(self.connection.execute, sql)
+        """Run commands that manage the savepoint. Canceling one would abort the caller's transaction."""
+        execute = self.connection.execute
+        if self._driver != "asyncpg":
+            execute = partial(execute, prepare=False)  # A script with several commands cannot be prepared.
+        if self._driver != SYNC_DRIVER:
+            execute = partial(_run_to_completion, execute)
+        self._call(execute, sql)
 
     def execute(self, statement: TextClause, values: Mapping[str, Any]) -> Any:
         compiled = _compile(statement, self._driver)
@@ -107,6 +115,17 @@ class _TextConnection:
             return result if self._driver == SYNC_DRIVER else await_only(result)
         except Exception as error:
             raise DBAPIError.instance(None, None, error, Exception) from error
+
+
+async def _run_to_completion(execute: Callable[[str], Awaitable[object]], sql: str) -> None:
+    """Execute a command, and let it finish before a cancellation propagates."""
+    task = asyncio.ensure_future(execute(sql))
+    try:
+        await asyncio.shield(task)
+    except asyncio.CancelledError:
+        with CancelScope(shield=True), suppress(Exception):
+            await task
+        raise
 
 
 class _DefaultCursors:
