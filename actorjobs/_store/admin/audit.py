@@ -17,7 +17,7 @@ from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import reads, sanitize_text, writes
 from actorjobs._store.reports import AuditEntry
 from actorjobs._store.schema.tables import audit_log
-from actorjobs._store.sql.rows import sanitize_row
+from actorjobs._store.sql.corruption import sanitize_row
 from actorjobs._store.user_transactions import TransactionalRepository
 
 AUDIT_RETENTION: Final = timedelta(days=365)

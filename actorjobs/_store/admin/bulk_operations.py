@@ -15,8 +15,9 @@ from actorjobs._codec import encode
 from actorjobs._store.admin.audit import truncate_name
 from actorjobs._store.context import Repository, reads, sanitize_text, writes
 from actorjobs._store.reports import Operation
+from actorjobs._store.schema.columns import Values
 from actorjobs._store.schema.tables import operations
-from actorjobs._store.sql.rows import Row, read_json_column, sanitize_row
+from actorjobs._store.sql.corruption import read_json_column, sanitize_row
 from actorjobs._support.text import plural
 
 OPERATION_RETENTION: Final = timedelta(days=7)
@@ -92,7 +93,7 @@ class OperationStore(Repository):
         return None if row is None else _row_to_operation(row, self._context.now(connection))
 
 
-def _row_to_operation(row: Row, now: datetime) -> Operation:
+def _row_to_operation(row: Values, now: datetime) -> Operation:
     row, _ = sanitize_row(operations, row)
     values = {name: value for name, value in row.items() if name not in ("namespace", "seen_at", "failed")}
     if row["ended_at"] is None and now - row["seen_at"] > PROGRESS_TIMEOUT:

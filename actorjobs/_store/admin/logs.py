@@ -13,8 +13,9 @@ from actorjobs._model.claims import Settlement
 from actorjobs._model.logs import LogLine
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.bulk import fetch_among, update_rows
+from actorjobs._store.schema.columns import Values
 from actorjobs._store.schema.tables import attempts, runs
-from actorjobs._store.sql.rows import Row, read_json_column, sanitize_row
+from actorjobs._store.sql.corruption import read_json_column, sanitize_row
 
 MAX_LOGGED_ATTEMPTS: Final = 20
 
@@ -31,7 +32,7 @@ def fetch_logs(context: StoreContext, connection: Connection, run_id: str) -> li
     return [line for row in reversed(rows) for line in _read_lines(sanitize_row(attempts, row)[0])]
 
 
-def _read_lines(row: Row) -> list[LogLine]:
+def _read_lines(row: Values) -> list[LogLine]:
     number = row["number"]
     stored: Any = read_json_column(row, "log", list, [])
     try:

@@ -22,7 +22,7 @@ from actorjobs._store.admin.data_subject import DataSubject, try_parse_json
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.dependencies.batches import callback_jobs
 from actorjobs._store.schema.bulk import Change, delete_rows, update_rows
-from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.columns import Values, among
 from actorjobs._store.schema.tables import (
     CALLBACK_COLUMNS,
     NO_RECIPIENT,
@@ -42,7 +42,6 @@ from actorjobs._store.schema.tables import (
     waits,
 )
 from actorjobs._store.sql.cipher import ENCRYPTABLE
-from actorjobs._store.sql.rows import Row
 from actorjobs._store.streams import read_segment
 from actorjobs._support.sequences import batched
 from actorjobs.errors import ActorJobsError
@@ -152,7 +151,7 @@ class Search:
             ]
         return list(dict.fromkeys(columns))
 
-    def collect_matches(self, kind: Kind, row: Row, texts: Texts) -> None:
+    def collect_matches(self, kind: Kind, row: Values, texts: Texts) -> None:
         """Add the row to `locations` or `similar` if it matches."""
         key = str(row[SEARCHED_COLUMNS[kind][0].name])
         columns = self.columns_in(texts)
@@ -174,7 +173,7 @@ class Search:
                 kind=kind, id=key, found_in=tuple(dict.fromkeys(candidates)), **run_fields
             )
 
-    def _trace_source(self, row: Row, payload: str | None, *, in_payload: bool) -> str | None:
+    def _trace_source(self, row: Values, payload: str | None, *, in_payload: bool) -> str | None:
         """Record whether the run belongs to the subject.
 
         Returns:
@@ -237,12 +236,12 @@ class PrivacyStore(Repository):
             start = key > page[-1][0][key.name]
 
     @reads
-    def _read_page(self, connection: Connection, kind: Kind, start: ColumnElement[bool]) -> list[tuple[Row, Texts]]:
+    def _read_page(self, connection: Connection, kind: Kind, start: ColumnElement[bool]) -> list[tuple[Values, Texts]]:
         return self._read(connection, kind, start)
 
     def _read(
         self, connection: Connection, kind: Kind, *conditions: ColumnElement[bool], lock: bool = False
-    ) -> list[tuple[Row, Texts]]:
+    ) -> list[tuple[Values, Texts]]:
         """Read the first page of rows that meet the conditions, with their texts."""
         key, names = SEARCHED_COLUMNS[kind]
         table = key.table
@@ -276,7 +275,7 @@ class PrivacyStore(Repository):
                 related_texts[owner_id] += [("streams.value", text) for text in self._read_stream(group)]
         return [(row, [*self._extract_texts(row, names), *related_texts[row[key.name]]]) for row in rows]
 
-    def _read_stream(self, rows: Iterable[Row]) -> Iterator[str]:
+    def _read_stream(self, rows: Iterable[Values]) -> Iterator[str]:
         """Yield a stream's values, including retracted ones, both as written and concatenated."""
         entries: list[StreamEntry] = []
         for row in rows:
@@ -290,7 +289,7 @@ class PrivacyStore(Repository):
         for by_step in (join_text(entries), join_text(without_retracted(entries))):
             yield orjson.dumps([[step, values, join_fields(values)] for step, values in by_step.items()]).decode()
 
-    def _extract_texts(self, row: Row, names: Sequence[str], prefix: str = "") -> Iterator[tuple[str, str]]:
+    def _extract_texts(self, row: Values, names: Sequence[str], prefix: str = "") -> Iterator[tuple[str, str]]:
         """Yield the texts of these columns. All searched text passes through here."""
         for name in names:
             if row[name]:
@@ -312,7 +311,7 @@ class PrivacyStore(Repository):
         """Remove the subject from records other than runs and audit entries."""
         for kind, (key, _) in SEARCHED_COLUMNS.items():
             ids = [_parse_id(location) for location in locations if location.kind == kind]
-            deleted: list[Row] = []
+            deleted: list[Values] = []
             changes: list[Change] = []
             pages = batched(ids, PAGE_SIZE)
             for row, texts in (
@@ -328,7 +327,7 @@ class PrivacyStore(Repository):
             delete_rows(connection, key.table, deleted)
             update_rows(connection, key.table, changes)
 
-    def _build_erasure(self, search: Search, kind: Kind, record_id: str, texts: Texts) -> Row | None:
+    def _build_erasure(self, search: Search, kind: Kind, record_id: str, texts: Texts) -> Values | None:
         """Return the values that remove the subject from a record, or `None` to delete it."""
         columns = search.columns_in(texts)
         if kind in ("operation", "message") or (kind != "batch" and {"name", "envelope"}.intersection(columns)):
@@ -368,7 +367,7 @@ def _parse_id(location: DataLocation) -> int | str:
     return int(location.id) if location.kind in ("operation", "audit entry") else location.id
 
 
-def _get_tenant(row: Row, texts: Texts) -> object:
+def _get_tenant(row: Values, texts: Texts) -> object:
     envelope: Any = try_parse_json(dict(texts)["envelope"]) if row.get("envelope") else None
     return envelope.get("tenant") if hasattr(envelope, "get") else row.get("tenant")
 

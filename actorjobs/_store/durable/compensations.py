@@ -12,9 +12,10 @@ from actorjobs._model.journal import GENERATED_KEY, EffectKey, StepKind, StepSta
 from actorjobs._model.run import RunState
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.bulk import fetch_among
-from actorjobs._store.schema.columns import is_found
+from actorjobs._store.schema.columns import Values, is_found
 from actorjobs._store.schema.tables import runs, steps
-from actorjobs._store.sql.rows import Row, follow_links, read_json_column, sanitize_row
+from actorjobs._store.sql.corruption import read_json_column, sanitize_row
+from actorjobs._store.sql.run_rows import follow_links
 
 IS_COMPENSATION = steps.c.kind == StepKind.COMPENSATION.value
 HAS_COMPENSATED = is_found(select(steps.c.name).where(steps.c.run_id == runs.c.id, IS_COMPENSATION))
@@ -47,7 +48,7 @@ def find_compensated_ancestors(context: StoreContext, connection: Connection, ru
     children = fetch_among(connection, _CHILDREN, runs.c.id, run_ids)
     relatives, journals = _load_relatives(context, connection, children)
 
-    def find_ancestor(child: Row) -> str | None:
+    def find_ancestor(child: Values) -> str | None:
         visited: set[str] = set()
         while child["id"] not in visited and (parent := relatives.get(child["parent"])):
             if is_callback_key(_find_original(relatives, child)["idempotency_key"]):
@@ -81,7 +82,7 @@ def find_compensating_children(
     return found
 
 
-def find_cancelable_children(context: StoreContext, connection: Connection, run_ids: Iterable[str]) -> list[Row]:
+def find_cancelable_children(context: StoreContext, connection: Connection, run_ids: Iterable[str]) -> list[Values]:
     """Return the children of these runs, except those that compensate or report a failure."""
     query = _CHILDREN.add_columns(runs.c.state).where(runs.c.namespace == context.namespace)
     children = fetch_among(connection, query, runs.c.parent, run_ids)
@@ -95,15 +96,15 @@ def find_cancelable_children(context: StoreContext, connection: Connection, run_
 
 
 def _load_relatives(
-    context: StoreContext, connection: Connection, rows: Sequence[Row]
-) -> tuple[dict[str, Row], defaultdict[str, dict[str, Row]]]:
+    context: StoreContext, connection: Connection, rows: Sequence[Values]
+) -> tuple[dict[str, Values], defaultdict[str, dict[str, Values]]]:
     """Load the ancestors and replays of runs, and each compensated run's entries by `step_digest`."""
-    relatives: dict[str, Row] = {}
+    relatives: dict[str, Values] = {}
     while ids := {row[link] for row in rows for link in _LINKS if row[link]}.difference(relatives):
         rows = fetch_among(connection, _RUNS, runs.c.id, ids)
         relatives |= {row["id"]: row for row in rows}
     compensated = context.fetch_by_id(connection, _RUNS.where(HAS_COMPENSATED), relatives)
-    journals = defaultdict[str, dict[str, Row]](dict)
+    journals = defaultdict[str, dict[str, Values]](dict)
     for stored in fetch_among(connection, select(steps).order_by(steps.c.seq), steps.c.run_id, compensated):
         row = sanitize_row(steps, context.cipher.decrypt_row(stored))[0]
         digest = step_digest(compensated[row["run_id"]]["deduplication_key"] or row["run_id"], row["name"])
@@ -111,18 +112,18 @@ def _load_relatives(
     return relatives, journals
 
 
-def _find_original(relatives: Mapping[str, Row], run: Row) -> Row:
+def _find_original(relatives: Mapping[str, Values], run: Values) -> Values:
     """Return the first run in a sequence of replays."""
     *_, original = follow_links(relatives, run, "replay_of").values()
     return original
 
 
-def _is_from_compensation(journal: Mapping[str, Row], relatives: Mapping[str, Row], child: Row) -> bool:
+def _is_from_compensation(journal: Mapping[str, Values], relatives: Mapping[str, Values], child: Values) -> bool:
     origin = _find_origin(journal, relatives, child)
     return origin is not None and _is_compensation(origin)
 
 
-def _find_origin(journal: Mapping[str, Row], relatives: Mapping[str, Row], child: Row) -> Row | None:
+def _find_origin(journal: Mapping[str, Values], relatives: Mapping[str, Values], child: Values) -> Values | None:
     """Return the entry that dispatched a child, if the journal has it."""
     original = _find_original(relatives, child)
     key = original["idempotency_key"] or ""
@@ -144,5 +145,5 @@ def _find_origin(journal: Mapping[str, Row], relatives: Mapping[str, Row], child
     return next(running, later[0] if later else None)
 
 
-def _is_compensation(entry: Row) -> bool:
+def _is_compensation(entry: Values) -> bool:
     return bool(entry["kind"] == StepKind.COMPENSATION)

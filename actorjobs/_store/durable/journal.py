@@ -43,7 +43,7 @@ from actorjobs._store.durable.wakeups import SUSPENDED_STATES, find_ready_waits,
 from actorjobs._store.engine.fresh_reads import read_claimed, read_fresh
 from actorjobs._store.run_locks import is_owned, lock_runs
 from actorjobs._store.schema.bulk import MAX_LIST_SIZE, delete_rows, fetch_among, update_all, update_rows, update_runs
-from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.columns import Values, among
 from actorjobs._store.schema.tables import (
     HAS_STEPS_SQL,
     KEEPS_RESULT,
@@ -55,8 +55,9 @@ from actorjobs._store.schema.tables import (
     waits,
 )
 from actorjobs._store.sql.cipher import COLUMNS
+from actorjobs._store.sql.corruption import read_json_column, sanitize_row
 from actorjobs._store.sql.database import RowLocked
-from actorjobs._store.sql.rows import Row, read_error, read_json_column, read_names, sanitize_row
+from actorjobs._store.sql.run_rows import read_error, read_names
 from actorjobs._store.user_transactions import TransactionalRepository
 from actorjobs._support.sequences import batched
 from actorjobs.errors import EncryptionKeyMissing, LeaseLost
@@ -396,7 +397,7 @@ def _version(item: tuple[Fence, Entry]) -> tuple[int, int]:
     return item[0].attempt, item[1].seq
 
 
-def _row_to_record(row: Row, awaited_messages: Sequence[str], awaited_runs: Sequence[str]) -> StepRecord:
+def _row_to_record(row: Values, awaited_messages: Sequence[str], awaited_runs: Sequence[str]) -> StepRecord:
     encrypted = [name for name in _ENCRYPTED if is_encrypted(row[name])]
     error = read_error(row)
     copied = ("name", "seq", "branch", "attempt", "failures", "source", "other_run", "due_at", "started_at", "at")
@@ -434,8 +435,8 @@ class SuspensionHook:
         with_child = {(run_id, name) for run_id, name, is_message in arrivals if not is_message}
         delays = find_wake_delays(self._context, connection, {run_id for run_id, _ in with_child})
         woken: list[str] = []
-        delayed: list[tuple[Row, datetime]] = []
-        continued: list[tuple[Row, Row]] = []
+        delayed: list[tuple[Values, datetime]] = []
+        continued: list[tuple[Values, Values]] = []
         for run in connection.execute(_SUSPENDED, {"ids": [run_id for run_id, _ in by_attempt]}).mappings().all():
             settlement = by_attempt.get((run["id"], run["attempt"]))
             suspension = None if settlement is None else settlement.suspension
@@ -463,13 +464,13 @@ class SuspensionHook:
         return woken
 
 
-def _start_generations(connection: Connection, continued: Sequence[tuple[Row, Row]], now: datetime) -> None:
+def _start_generations(connection: Connection, continued: Sequence[tuple[Values, Values]], now: datetime) -> None:
     """Clear the journals of runs, and give each run its new payload and version."""
     if first := [run["id"] for run, _ in continued if run["generation"] == 1]:
         keyed = update(runs).where(among(runs.c.id, first), runs.c.idempotency_key.is_not(None))
         connection.execute(keyed.values(first_payload=runs.c.payload, first_version=runs.c.version))
-    values: dict[str, Row] = {}
-    history: list[list[Row]] = []
+    values: dict[str, Values] = {}
+    history: list[list[Values]] = []
     for run, content in continued:
         generation = run["generation"] + 1
         values[run["id"]] = {

@@ -27,9 +27,8 @@ from actorjobs._store.dependencies.successors import find_current_holders
 from actorjobs._store.durable.inbox import PENDING, RECEIVED
 from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.schema.bulk import delete_rows, fetch_among, insert_rows, update_by_id
-from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.columns import Values, among
 from actorjobs._store.schema.tables import KEEPS_RESULT, WAITING_FOR_MESSAGE, WAITING_FOR_RUN, messages, runs, waits
-from actorjobs._store.sql.rows import Row
 
 K = TypeVar("K")
 
@@ -63,12 +62,12 @@ class WaitGroup:
         )
         """The oldest messages that no wait has taken, by run ID and message name."""
         self._now = cache(partial(context.now, connection))
-        self._received: dict[str, Row] = {}
+        self._received: dict[str, Values] = {}
         """The new values of each received message, by message ID."""
         self._unregistered: list[tuple[str, str]] = []
         self._registered: list[dict[str, Any]] = []
 
-    def _load_awaited(self, run_ids: Collection[str]) -> Mapping[str, Row]:
+    def _load_awaited(self, run_ids: Collection[str]) -> Mapping[str, Values]:
         """Map each existing run's ID to the run that now does its work."""
         context = self._context
         query = select(*runs.c[*_AWAITED_COLUMNS]).where(runs.c.namespace == context.namespace)

@@ -17,10 +17,11 @@ from actorjobs._store.context import StoreContext, fence_conditions, quarantine
 from actorjobs._store.engine.claim_by_id import ClaimById
 from actorjobs._store.engine.extensions import Claimer, SettleHook
 from actorjobs._store.engine.fresh_reads import read_claimed
-from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.columns import Values, among
 from actorjobs._store.schema.tables import RUNNING_SQL, as_indexed, attempts, attempts_without_logs, runs, workers
+from actorjobs._store.sql.attempt_rows import CLAIM_COLUMNS, ProgressRow, is_first_success
+from actorjobs._store.sql.corruption import sanitize_row
 from actorjobs._store.sql.database import RestartTransaction, RowLocked
-from actorjobs._store.sql.rows import CLAIM_COLUMNS, ProgressRow, Row, is_first_success, sanitize_row
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs.errors import StoreUnavailable
 
@@ -317,7 +318,7 @@ class Attempts:
         return [_sanitize_claim(row) for row in rows if row["id"] not in ownerless_ids]
 
 
-def _sanitize_claim(row: Row) -> Claim:
+def _sanitize_claim(row: Values) -> Claim:
     row, _ = sanitize_row(runs, row)
     values: dict[str, Any] = {field: row[column] for field, column in CLAIM_COLUMNS.items()}
     values["tenant"] = row["tenant"] or None

@@ -11,7 +11,7 @@ from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._store.schema.columns import read_id
 from actorjobs._store.schema.tables import STARTED_DIGEST, WAITING_SQL
-from actorjobs._store.sql.rows import CLAIMED_SQL, row_to_claim, waiting_row_to_claim
+from actorjobs._store.sql.attempt_rows import CLAIMED_SQL, row_to_claim, waiting_row_to_claim
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 
 

@@ -13,10 +13,11 @@ from actorjobs._model.lease import DEFAULT_LEASE, MAX_LEASE
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.reports import WorkerInfo
-from actorjobs._store.schema.columns import MICROSECOND
+from actorjobs._store.schema.columns import MICROSECOND, Values
 from actorjobs._store.schema.tables import FRESH_SECONDS, RESPONSIVE_SQL, SAME_SCHEDULES_SQL, workers
-from actorjobs._store.sql.rows import Row, metadata_to_row, parse_worker_metadata, sanitize_row
+from actorjobs._store.sql.corruption import sanitize_row
 from actorjobs._store.sql.syntax import SqlSyntax, statement
+from actorjobs._store.sql.worker_rows import metadata_to_row, parse_worker_metadata
 
 _LOCK_INFO_KEY = "locked name"
 MAX_LEADERS = 3
@@ -181,7 +182,7 @@ def load_active_metadata(connection: Connection, namespace: str) -> list[WorkerM
 _INFO_COLUMNS = [field.name for field in fields(WorkerInfo) if field.name not in ("is_dead", "metadata")]
 
 
-def _row_to_worker(row: Row) -> WorkerInfo:
+def _row_to_worker(row: Values) -> WorkerInfo:
     row, _ = sanitize_row(workers, row)
     if not 0 < (row["lease"] or 0) <= MAX_LEASE:  # A corrupt lease must not keep a dead worker's runs forever.
         row = {**row, "lease": DEFAULT_LEASE}

@@ -55,10 +55,10 @@ from actorjobs._store.lifecycle.uniqueness import describe_as_dispatch, start_un
 from actorjobs._store.records import RunSummary, UnblockResult
 from actorjobs._store.reports import Dependency
 from actorjobs._store.schema.bulk import delete_among, delete_rows, lock_rows, update_runs
-from actorjobs._store.schema.columns import among, read_id, unindexed
+from actorjobs._store.schema.columns import Values, among, read_id, unindexed
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, batches, dependencies, runs
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps
-from actorjobs._store.sql.rows import Row, row_to_summary
+from actorjobs._store.sql.run_rows import row_to_summary
 from actorjobs._store.versions.results import is_other_version
 from actorjobs.errors import ActorJobsError
 
@@ -388,7 +388,7 @@ def _decide(connection: Connection, run_ids: Collection[str]) -> dict[str, Cause
 
 
 def _start(
-    context: StoreContext, connection: Connection, rows: Sequence[Row], merged: Mapping[str, Row], now: datetime
+    context: StoreContext, connection: Connection, rows: Sequence[Values], merged: Mapping[str, Values], now: datetime
 ) -> tuple[list[NextAttempt], list[RunSummary]]:
     """Unblock locked runs with their merged payloads.
 
@@ -406,7 +406,7 @@ def _start(
 
 
 def _start_unique(
-    context: StoreContext, connection: Connection, values: Mapping[str, Row], now: datetime
+    context: StoreContext, connection: Connection, values: Mapping[str, Values], now: datetime
 ) -> list[RunSummary]:
     """Acquire the keys of locked unique runs, and give the runs their new `values`.
 
@@ -451,7 +451,7 @@ def _finish(connection: Connection, causes: Mapping[str, Cause], state: RunState
 class _Inputs(NamedTuple):
     """The outcome of merging results into payloads, by run ID."""
 
-    merged: dict[str, Row]
+    merged: dict[str, Values]
     """The new values of `payload`, in stored form, and of `input_from`."""
     corrupt: set[str]
     """The runs whose payload or input cannot be read."""

@@ -24,7 +24,7 @@ from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads
 from actorjobs._store.limits.positions import OrderStatus, is_holder, is_holding, is_overtaken
 from actorjobs._store.reports import LimitSetting, LimitUsage
-from actorjobs._store.schema.columns import from_micros
+from actorjobs._store.schema.columns import Values, from_micros
 from actorjobs._store.schema.tables import (
     HAS_POSITION_SQL,
     RUNNING_SQL,
@@ -34,7 +34,7 @@ from actorjobs._store.schema.tables import (
     limit_settings,
     runs,
 )
-from actorjobs._store.sql.rows import Row, read_json_column, sanitize_row
+from actorjobs._store.sql.corruption import read_json_column, sanitize_row
 from actorjobs.errors import InvalidOption
 
 KEY_RETENTION = timedelta(seconds=MAX_PERIOD, days=1)
@@ -162,7 +162,7 @@ def load_settings(connection: Connection, namespace: str) -> list[LimitSetting]:
     return [row_to_setting({"name": name, "rule": rule, "reason": reason}) for name, rule, reason in rows]
 
 
-def row_to_setting(row: Row) -> LimitSetting:
+def row_to_setting(row: Values) -> LimitSetting:
     """Convert a row to an override.
 
     A corrupt override limits nothing, and its reason describes the corruption.

@@ -23,9 +23,9 @@ from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._store.engine.claim_by_id import ClaimById, start_sql
 from actorjobs._store.schema.columns import read_id
 from actorjobs._store.schema.tables import UNCLAIMED_DIGEST, WAITING_SQL, OrderRank
+from actorjobs._store.sql.attempt_rows import CLAIMED_SQL, row_to_claim
 from actorjobs._store.sql.database import fetch_many
 from actorjobs._store.sql.dialect import Dialect, NewKeys
-from actorjobs._store.sql.rows import CLAIMED_SQL, row_to_claim
 from actorjobs._store.sql.syntax import SqlSyntax, statement, union_all
 
 SCAN_BATCH_SIZE: Final = 500

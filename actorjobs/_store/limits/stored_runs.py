@@ -7,7 +7,7 @@ from typing import TypeAlias
 from actorjobs._jobs.partition_key import Placement
 from actorjobs._model.run import Envelope
 from actorjobs._store.context import StoreContext
-from actorjobs._store.sql.rows import read_json_column
+from actorjobs._store.sql.corruption import read_json_column
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 StoredRun: TypeAlias = tuple[str, str, str, int, str, int, str, str | None]

@@ -8,8 +8,8 @@ from sqlalchemy import Connection
 
 from actorjobs._store.context import StoreContext
 from actorjobs._store.records import WorkerMetadata
-from actorjobs._store.sql.rows import parse_worker_metadata
 from actorjobs._store.sql.syntax import statement
+from actorjobs._store.sql.worker_rows import parse_worker_metadata
 
 
 def partition_layout(worker: WorkerMetadata, job: str, queue: str) -> tuple[str, str]:

@@ -31,9 +31,9 @@ from actorjobs._store.limits.overrides import row_to_setting
 from actorjobs._store.queues.poll import RECENT_CLAIM_SECONDS, PartitionSnapshot, build_poll_query
 from actorjobs._store.records import SOON_SECONDS, PollResult, QueueInfo
 from actorjobs._store.reports import Backlog, QueueCounts
-from actorjobs._store.schema.columns import force_index, to_micros
+from actorjobs._store.schema.columns import Values, force_index, to_micros
 from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, queues, runs
-from actorjobs._store.sql.rows import Row, sanitize_row
+from actorjobs._store.sql.corruption import sanitize_row
 from actorjobs._store.sql.scan_cursor import PRIORITIES, ScanCursor
 
 FULL_SCAN_SHARE = 0.02
@@ -300,7 +300,7 @@ class QueueStore(Repository):
         return [build_info(name) for name in sorted({*declared, *waiting, *running})]
 
 
-def _row_to_queue(row: Row) -> QueueInfo:
+def _row_to_queue(row: Values) -> QueueInfo:
     """Convert a row to queue settings, without run counts."""
     row, corruption = sanitize_row(queues, row)
     concurrency = row.get("concurrency")

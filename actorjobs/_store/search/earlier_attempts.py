@@ -14,7 +14,7 @@ from actorjobs._store.records import Snoozes
 from actorjobs._store.schema.columns import among, epoch_micros
 from actorjobs._store.schema.tables import attempts, events, runs
 from actorjobs._store.search.history import fetch_manual_retries
-from actorjobs._store.sql.rows import sanitize_row
+from actorjobs._store.sql.corruption import sanitize_row
 
 _OF_RUN = attempts.c.run_id == runs.c.id
 _PREVIOUS = (

@@ -13,14 +13,16 @@ from sqlalchemy import Connection, select
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.run import HistoryEntry, Run, RunState
 from actorjobs._store.schema.bulk import fetch_among
+from actorjobs._store.schema.columns import Values
 from actorjobs._store.schema.tables import attempts, events
-from actorjobs._store.sql.rows import Row, read_error, read_json_column, sanitize_row
+from actorjobs._store.sql.corruption import read_json_column, sanitize_row
+from actorjobs._store.sql.run_rows import read_error
 
 RESCHEDULING_EVENTS = ("rescheduled", "reopened", "replaced")
 """The events that change when a run is due."""
 
 
-def build_history(run: Run, attempt_rows: Sequence[Row], event_rows: Sequence[Row]) -> list[HistoryEntry]:
+def build_history(run: Run, attempt_rows: Sequence[Values], event_rows: Sequence[Values]) -> list[HistoryEntry]:
     """Merge the dispatch, each attempt's start and end, and the events in time order.
 
     Entries with the same time are ordered by attempt number, then by kind.
@@ -53,7 +55,7 @@ def fetch_manual_retries(connection: Connection, run_ids: Collection[str]) -> Ma
     return entries
 
 
-def find_dispatcher_name(event_rows: Sequence[Row]) -> str | None:
+def find_dispatcher_name(event_rows: Sequence[Values]) -> str | None:
     """Return the admin API user who dispatched a run, given its events.
 
     A run that another dispatcher has replaced contains the data of both, so it belongs
@@ -63,7 +65,7 @@ def find_dispatcher_name(event_rows: Sequence[Row]) -> str | None:
     return names.pop() if len(names) == 1 and any(row["event"] == "accepted" for row in event_rows) else None
 
 
-def _first_accepted_at(run: Run, event_rows: Sequence[Row]) -> datetime:
+def _first_accepted_at(run: Run, event_rows: Sequence[Values]) -> datetime:
     """Return the original dispatch time, even if a later dispatch replaced the run."""
     times = [run.inserted_at]
     for row in event_rows:
@@ -73,7 +75,7 @@ def _first_accepted_at(run: Run, event_rows: Sequence[Row]) -> datetime:
     return min(times)
 
 
-def _initial_state(run: Run, attempt_rows: Sequence[Row], event_rows: Sequence[Row]) -> RunState:
+def _initial_state(run: Run, attempt_rows: Sequence[Values], event_rows: Sequence[Values]) -> RunState:
     """Infer the initial state from `available_at`, unless it has since changed."""
     was_rescheduled = any(row["next_state"] in WAITING for row in attempt_rows) or any(
         row["event"] in RESCHEDULING_EVENTS for row in event_rows
@@ -86,7 +88,7 @@ def _start_entry(at: datetime, number: int, detail: Mapping[str, Any] | None = N
     return HistoryEntry(at=at, event="started", state=RunState.RUNNING, attempt=number, detail=detail or {})
 
 
-def _end_entry(row: Row) -> HistoryEntry:
+def _end_entry(row: Values) -> HistoryEntry:
     detail: dict[str, Any] = {"worker": row["worker"]}
     error = read_error(row)
     if error:
@@ -95,10 +97,10 @@ def _end_entry(row: Row) -> HistoryEntry:
     return HistoryEntry(at=row["ended_at"], event=row["outcome"], state=state, attempt=row["number"], detail=detail)
 
 
-def _event_entry(row: Row) -> HistoryEntry:
+def _event_entry(row: Values) -> HistoryEntry:
     state = RunState(row["state"])
     return HistoryEntry(at=row["at"], event=row["event"], state=state, attempt=row["attempt"], detail=_detail(row))
 
 
-def _detail(row: Row) -> dict[str, Any]:
+def _detail(row: Values) -> dict[str, Any]:
     return read_json_column(row, "detail", dict, []) or {}

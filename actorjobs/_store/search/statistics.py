@@ -16,7 +16,7 @@ from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.records import AttemptStats
 from actorjobs._store.reports import BacklogSample
 from actorjobs._store.schema.tables import BUCKET_COLUMNS, DURATION_BUCKETS, OUTCOME_COLUMNS, backlog, statistics
-from actorjobs._store.sql.rows import sanitize_row
+from actorjobs._store.sql.corruption import sanitize_row
 
 MINUTE, HOUR = 60, 3600
 STATISTICS_RETENTION = {MINUTE: timedelta(hours=3), HOUR: timedelta(days=31)}

@@ -15,10 +15,11 @@ from actorjobs._model.payload_fingerprint import has_same_body_format, is_same_p
 from actorjobs._model.run import Envelope
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.bulk import as_locking
+from actorjobs._store.schema.columns import Values
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.dialect import KeyColumn, KeyRange
 from actorjobs._store.sql.new_rows import NewRun, digest_at
-from actorjobs._store.sql.rows import Row, row_to_run
+from actorjobs._store.sql.run_rows import row_to_run
 from actorjobs.errors import RunStateConflict, WorkerIncompatible
 
 K = TypeVar("K")
@@ -33,7 +34,7 @@ def fetch_in_ranges(
     *,
     lock: bool = False,
     latest: bool = False,
-) -> list[list[Row]]:
+) -> list[list[Values]]:
     """Return the runs of each range in ID order.
 
     The rows have `id`, `tenant`, `job`, the key, and `columns`. With `latest`, the
@@ -55,7 +56,7 @@ def fetch_in_ranges(
     rows = sorted((row for row in fetched if row[column] is not None), key=position)
     positions = list(map(position, rows))
 
-    def find(tenant: str, job: str, low: str, high: str) -> list[Row]:
+    def find(tenant: str, job: str, low: str, high: str) -> list[Values]:
         return rows[bisect_left(positions, (tenant, job, low)) : bisect_right(positions, (tenant, job, high))]
 
     return [sorted(find(*keys), key=itemgetter("id")) for keys in wanted]
@@ -75,7 +76,7 @@ def fetch_holders(
     *,
     lock: bool = False,
     latest: bool = False,
-) -> dict[K, Row]:
+) -> dict[K, Values]:
     """Return the run that now holds the key of each new run, if any. See `fetch_in_ranges`."""
     keys = _compute_stored_keys(context, connection, column, new)
     ranges = [KeyRange(new[index][0].tenant or "", new[index][0].job, key, key) for index, key in keys.items()]
@@ -102,7 +103,7 @@ def incomparable_error(envelope: Envelope, run_id: str, version: int) -> RunStat
     )
 
 
-def is_repeated(context: StoreContext, holder: Row, new: NewRun, load: Callable[[], Mapping[str, Row]]) -> bool:
+def is_repeated(context: StoreContext, holder: Values, new: NewRun, load: Callable[[], Mapping[str, Values]]) -> bool:
     """Return `True` if a dispatch has the arguments of the run that holds its key.
 
     `load` returns complete rows by ID, and is called only if the fingerprints are inconclusive.

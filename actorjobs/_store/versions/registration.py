@@ -24,7 +24,7 @@ from actorjobs._store.schema.tables import (
     schedules,
     steps,
 )
-from actorjobs._store.sql.rows import parse_envelope
+from actorjobs._store.sql.run_rows import parse_envelope
 from actorjobs._store.versions.results import is_other_version
 from actorjobs.errors import PayloadInvalid, StoreUnavailable
 

@@ -10,8 +10,8 @@ from actorjobs._model.claims import Settlement
 from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, RunState
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.bulk import fetch_among, update_rows
+from actorjobs._store.schema.columns import Values
 from actorjobs._store.schema.tables import dependencies, runs
-from actorjobs._store.sql.rows import Row
 
 
 class ResultVersionHook:
@@ -61,7 +61,7 @@ def find_source_versions(
     return versions | {run_id: expected.get(old_id) for run_id, old_id in replayed.items()}
 
 
-def is_other_version(link: Row, returned: int) -> bool:
+def is_other_version(link: Values, returned: int) -> bool:
     """Return `True` if a link was dispatched for another version of the previous job."""
     expected = link["source_version"] or link["upstream_version"]
     return expected not in (returned, RAW_VERSION)

@@ -17,10 +17,11 @@ from actorjobs._jobs.versions.payloads import has_same_arguments, is_partial, no
 from actorjobs._model.journal import GENERATED_KEY, EffectKey, effect_digest
 from actorjobs._model.run import Envelope, Run
 from actorjobs._store.context import StoreContext
+from actorjobs._store.schema.columns import Values
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.dialect import KeyRange
 from actorjobs._store.sql.new_rows import NewRun
-from actorjobs._store.sql.rows import RUN_COLUMNS, Row, follow_links, row_to_run
+from actorjobs._store.sql.run_rows import RUN_COLUMNS, follow_links, row_to_run
 from actorjobs._store.versions.keys import fetch_in_ranges, incomparable_error
 from actorjobs.errors import PayloadInvalid, RunStateConflict
 
@@ -55,7 +56,7 @@ class _Children:
     newer: Run | None = None
     """A run with a version that this code cannot read."""
 
-    def add(self, row: Row) -> None:
+    def add(self, row: Values) -> None:
         child = _Child(row_to_run(row), EffectKey.parse(row["idempotency_key"]), row["deduplication_key"])
         for content in filter(None, (child.key.digest, self._normalize(child.run))):
             self.by_content.setdefault((content, child.key.position), child)
@@ -140,9 +141,9 @@ class StepKeys:
         self._cache |= loaded
         return found
 
-    def _fetch_parents(self, connection: Connection, run_ids: set[str]) -> dict[str, Row]:
+    def _fetch_parents(self, connection: Connection, run_ids: set[str]) -> dict[str, Values]:
         """Fetch these runs, the runs that they replay, and so on."""
-        parents: dict[str, Row] = {}
+        parents: dict[str, Values] = {}
         while rows := self._context.fetch_by_id(connection, _PARENTS, run_ids):
             parents |= rows
             run_ids = {row["replay_of"] for row in rows.values() if row["replay_of"]}.difference(parents)

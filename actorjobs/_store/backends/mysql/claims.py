@@ -17,7 +17,7 @@ from actorjobs._model.claims import ClaimRequest, ClaimResult
 from actorjobs._store.backends.mysql import statements as sql
 from actorjobs._store.backends.mysql.schema import from_naive, to_naive
 from actorjobs._store.schema.columns import to_bytes
-from actorjobs._store.sql.rows import CLAIM_COLUMNS, waiting_row_to_claim
+from actorjobs._store.sql.attempt_rows import CLAIM_COLUMNS, waiting_row_to_claim
 from actorjobs._store.sql.scan_cursor import ScanCursor
 from actorjobs._store.sql.syntax import union_all
 from actorjobs._support.sequences import batched

@@ -20,11 +20,11 @@ from actorjobs._store.backends.mysql import statements as sql
 from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.backends.mysql.schema import MAX_STATEMENT_SIZE, to_naive
 from actorjobs._store.schema.bulk import fetch_among, lock_rows
-from actorjobs._store.schema.columns import read_id, to_digits
+from actorjobs._store.schema.columns import Values, read_id, to_digits
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.dialect import KeyColumn, KeyRange
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps
-from actorjobs._store.sql.rows import Row, max_bytes, pack_row, split_by_size
+from actorjobs._store.sql.packing import max_bytes, pack_row, split_by_size
 from actorjobs._support.sequences import batched
 
 DUPLICATE_ENTRY = 1062
@@ -160,7 +160,7 @@ def _has_snapshot_isolation(connection: Connection) -> bool:
     return "ON" in values and "READ-COMMITTED" not in values
 
 
-def _list_keys(row: Row) -> list[_Key]:
+def _list_keys(row: Values) -> list[_Key]:
     return [(column, row["tenant"], row["job"], row[column]) for column in _INDEXES if row[column] is not None]
 
 

@@ -10,8 +10,8 @@ from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._store.backends.mysql.schema import MysqlSchema
 from actorjobs._store.schema.columns import HexBytes
 from actorjobs._store.schema.tables import STARTED_DIGEST, TO_CANCEL_SQL, WAITING_SQL, runs, settled_digest_sql
+from actorjobs._store.sql.attempt_rows import CLAIMED_SQL, STEP_COLUMNS
 from actorjobs._store.sql.new_rows import COLUMNS, TIMESTAMP_COLUMNS
-from actorjobs._store.sql.rows import CLAIMED_SQL, STEP_COLUMNS
 
 ID_TEXT = MysqlSchema.id_text.format("id")
 _TO_BYTES = "UNHEX(REPLACE({}, '-', ''))"
