@@ -31,9 +31,10 @@ from actorjobs._jobs.dispatch.batch import (
     resolve_batch_tenants,
 )
 from actorjobs._jobs.dispatch.request import build_request
-from actorjobs._jobs.dispatch.routing import current_effect_scope, current_tenant, require_step
+from actorjobs._jobs.dispatch.routing import current_effect_scope, require_step
 from actorjobs._jobs.options.spec import check_tenant, check_text
 from actorjobs._jobs.options.unique import Unique, omit_defaults, payload_digest, unique_digest
+from actorjobs._jobs.tenant import current_tenant
 from actorjobs._jobs.versions.payloads import has_same_arguments
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import (

@@ -19,7 +19,7 @@ try:
 except ModuleNotFoundError as missing:
     raise ImportError("The aiohttp integration requires aiohttp. Install actorjobs[aiohttp].") from missing
 
-from actorjobs._jobs.dispatch.routing import set_request_tenant
+from actorjobs._jobs.tenant import set_request_tenant
 from actorjobs._runtime.external.producer import Producer
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.validation import with_usage

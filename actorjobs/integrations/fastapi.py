@@ -31,8 +31,8 @@ except ModuleNotFoundError as missing:
 
 from actorjobs._jobs.context import running_context
 from actorjobs._jobs.declare.injection import REQUEST_PARAMETERS, Supply
-from actorjobs._jobs.dispatch.routing import request_tenant
 from actorjobs._jobs.options.spec import check_tenant
+from actorjobs._jobs.tenant import request_tenant
 from actorjobs.errors import Fail, InvalidOption
 from actorjobs.integrations.starlette import TenantMiddleware, TraceMiddleware, lifespan
 

@@ -33,14 +33,9 @@ except ModuleNotFoundError as missing:
 
 from actorjobs._imports import CLIENT_MODULES, preload
 from actorjobs._jobs.context import running_context
-from actorjobs._jobs.dispatch.routing import (
-    application_dispatchers,
-    current_tenant,
-    find_dispatcher,
-    request_tenant,
-    tenant,
-)
+from actorjobs._jobs.dispatch.routing import application_dispatchers, find_dispatcher
 from actorjobs._jobs.options.spec import check_tenant
+from actorjobs._jobs.tenant import current_tenant, request_tenant, tenant
 from actorjobs._runtime.inline.perform import LocalBackend
 from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._store.backends.registry import database_path, parse_url

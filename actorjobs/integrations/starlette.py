@@ -26,7 +26,7 @@ try:
 except ModuleNotFoundError as missing:
     raise ImportError("The Starlette integration requires Starlette. Install actorjobs[starlette].") from missing
 
-from actorjobs._jobs.dispatch.routing import marking_anonymous, request_tenant, tenant
+from actorjobs._jobs.tenant import marking_anonymous, request_tenant, tenant
 from actorjobs._runtime.external.producer import Producer
 from actorjobs._runtime.runtime import Runtime, embed_worker
 from actorjobs._support.validation import with_usage

@@ -26,7 +26,7 @@ from starlette.types import Message, Receive, Scope, Send
 
 from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._admin.operators.redaction import RedactorRegistry
-from actorjobs._jobs.dispatch.routing import marking_anonymous
+from actorjobs._jobs.tenant import marking_anonymous
 from actorjobs._model.principal import Via, acting_as
 from actorjobs._model.run import shorten_id
 from actorjobs._runtime.runtime import Runtime, get_definitions

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
-from actorjobs._jobs.dispatch.routing import current_tenant
+from actorjobs._jobs.tenant import current_tenant
 from actorjobs._tasks import start_task
 
 T = TypeVar("T")

@@ -17,7 +17,7 @@ from sqlalchemy import NullPool, create_engine
 
 import actorjobs as aj
 from actorjobs import admin
-from actorjobs._jobs.dispatch.routing import request_tenant
+from actorjobs._jobs.tenant import request_tenant
 from actorjobs._model.run import shorten_id
 from actorjobs.errors import PolicyDenied
 from tests.conftest import MakeRuntime

@@ -20,8 +20,8 @@ from actorjobs._isolation.messages import Message, ProtocolError, encode_error
 from actorjobs._isolation.process_state import capture_environment
 from actorjobs._isolation.protocol import decode_result_message
 from actorjobs._isolation.request_handler import RequestHandler
-from actorjobs._jobs.dispatch.routing import current_tenant, tenant
 from actorjobs._jobs.options.isolation import Process
+from actorjobs._jobs.tenant import current_tenant, tenant
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason
 from actorjobs._support import platform

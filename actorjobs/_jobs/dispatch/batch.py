@@ -24,14 +24,9 @@ from actorjobs._jobs.dispatch.request import (
     build_request,
     check_result_stored,
 )
-from actorjobs._jobs.dispatch.routing import (
-    Dispatcher,
-    current_tenant,
-    find_dispatcher,
-    running_handler,
-    with_step_keys,
-)
+from actorjobs._jobs.dispatch.routing import Dispatcher, find_dispatcher, running_handler, with_step_keys
 from actorjobs._jobs.options.spec import EnvelopeOptions
+from actorjobs._jobs.tenant import current_tenant
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Run, RunState
 from actorjobs._support.validation import check_choice
 from actorjobs.errors import InvalidOption

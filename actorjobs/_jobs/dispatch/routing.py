@@ -1,12 +1,12 @@
-"""The ambient state of a dispatch: its runtime, tenant, trace, and running handler.
+"""The ambient state of a dispatch: its runtime, trace, and running handler.
 
 The state is held in context variables, so it propagates to tasks and threads that
 inherit the current context. The state of an attempt expires when its handler returns.
+The tenant is in `_jobs/tenant.py`.
 """
 
 from __future__ import annotations
 
-import logging
 from asyncio import AbstractEventLoop, get_running_loop
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -14,16 +14,14 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from actorjobs._jobs.options.unique import may_replace
+from actorjobs._jobs.tenant import current_tenant, set_handler_tenant
 from actorjobs._model.run import Accepted, Envelope, HistoryEntry, Run, new_traceparent
 from actorjobs._model.streams import StreamEntry
 from actorjobs._model.transaction import Transaction
 from actorjobs._support import platform
 from actorjobs._support.lifetime import ExpiringVar, Lifetime, current_lifetime, find_ended_lifetime
-from actorjobs._support.validation import Tenant, normalize_tenant
 from actorjobs._tasks import FORKED_MESSAGE, how_to_open
 from actorjobs.errors import AmbiguousRuntime, NoRuntime
-
-logger = logging.getLogger("actorjobs.worker")
 
 T = TypeVar("T")
 
@@ -125,9 +123,6 @@ class ExternalPublisher(NamedTuple):
 
 external_publisher: ContextVar[ExternalPublisher | None] = ContextVar("actorjobs_publisher", default=None)
 """The sender of the job message that is being recorded, or `None` for other dispatches."""
-_tenant: ExpiringVar[str] = ExpiringVar("actorjobs_tenant")
-_is_anonymous_request = ContextVar("actorjobs_anonymous_request", default=False)
-"""Whether the caller serves a web request for which no tenant was resolved."""
 running_handler: ExpiringVar[RunningHandler] = ExpiringVar("actorjobs_context")
 _trace: ExpiringVar[Mapping[str, str]] = ExpiringVar("actorjobs_trace")
 _override: ExpiringVar[Dispatcher] = ExpiringVar("actorjobs_dispatcher")
@@ -142,71 +137,6 @@ application_dispatchers: list[Callable[[], Dispatcher | None]] = []
 """Functions that return the dispatcher of a framework's current application, if any."""
 
 
-def current_tenant() -> str | None:
-    """Return the current tenant.
-
-    Returns:
-        The tenant of the innermost `tenant` block or of the running handler, or `None`
-        if there is no tenant. A task or thread that outlives a handler loses the
-        tenant that it inherited from the handler.
-    """
-    return _tenant.get()
-
-
-@contextmanager
-def tenant(name: Tenant | None) -> Generator[None]:
-    """Set the current tenant for the duration of a `with` block.
-
-    Runs dispatched inside the block belong to the tenant, and the runtime's `Policy`
-    sees the tenant as `Access.caller` when the block reads or manages runs. The value
-    is a context variable, so tasks started inside the block inherit it.
-
-    Args:
-        name: The tenant, or `None` to clear it. An integer or a UUID is converted to a
-            string. A dispatch requires the name to have 1 to 128 characters. In a web
-            request that has no tenant, `None` leaves the caller anonymous.
-
-    Raises:
-        InvalidOption: The tenant is not a string, an integer, or a UUID.
-
-    Example:
-        ```python
-        with aj.tenant("acme"):
-            await send_welcome.dispatch(42)
-        ```
-    """
-    with _tenant.bind(None if name is None else normalize_tenant(name)):
-        yield
-
-
-def is_anonymous() -> bool:
-    """Return `True` in a web request that has no tenant, outside any `tenant` block."""
-    return _is_anonymous_request.get() and _tenant.get() is None
-
-
-@contextmanager
-def marking_anonymous(anonymous: bool) -> Generator[None]:
-    """Set or clear the mark of an anonymous request for the duration of a block."""
-    token = _is_anonymous_request.set(anonymous)
-    try:
-        yield
-    finally:
-        _is_anonymous_request.reset(token)
-
-
-@contextmanager
-def request_tenant(name: str | None) -> Generator[None]:
-    """Serve a web request as its tenant, or anonymously if it has none."""
-    with tenant(name), marking_anonymous(name is None):
-        yield
-
-
-def set_request_tenant(name: str | None) -> None:
-    """Apply `request_tenant` to the rest of a task that serves a single request."""
-    _tenant.set(name)
-    _is_anonymous_request.set(name is None)
-
-
 def bind_handler(handler: RunningHandler, dispatcher: Dispatcher) -> Lifetime:
     """Bind an attempt's handler and dispatcher to the current `contextvars` context.
 
@@ -217,9 +147,7 @@ def bind_handler(handler: RunningHandler, dispatcher: Dispatcher) -> Lifetime:
     """
     lifetime = Lifetime(handler.run_id, handler.tenant, handler.traceparent)
     current_lifetime.set(lifetime)
-    _tenant.set(handler.tenant)
-    if _is_anonymous_request.get():  # A request has started the worker, or is performing the run inline.
-        _is_anonymous_request.set(False)
+    set_handler_tenant(handler.tenant)
     running_handler.set(handler)
     _override.set(dispatcher)
     if effect_scope.get() is not None:  # A step is performing another run inline.
@@ -234,19 +162,6 @@ def current_effect_scope() -> EffectScope | None:
     """
     scope = effect_scope.get()
     return None if scope is None or (find_ended_lifetime() and not scope.is_abandoned) else scope
-
-
-def warn_if_tenant_expired(job: str) -> None:
-    """Warn, once per attempt, if the caller has outlived an attempt that had a tenant."""
-    ended = find_ended_lifetime()
-    if ended is not None and ended.tenant is not None and not ended.has_warned:
-        ended.has_warned = True
-        logger.warning(
-            "Dispatching %r without a tenant, from a task or thread that has outlived an attempt of run %s. "
-            "Finish this work before the handler returns, or pass tenant=.",
-            job,
-            ended.run_id,
-        )
 
 
 def with_step_key(envelope: Envelope) -> Envelope:
@@ -320,7 +235,7 @@ def inherited_fields() -> dict[str, str]:
         fields = {"traceparent": handler.traceparent or new_traceparent()}
         if len(handler.chunk) <= 1:  # A shared call belongs to none of its runs.
             fields["parent"] = handler.run_id
-    tenant = _tenant.get()
+    tenant = current_tenant()
     if tenant is not None:
         fields["tenant"] = tenant
     return fields

@@ -17,18 +17,14 @@ from actorjobs._codec.encryption import missing_key_error
 from actorjobs._engine.dispatch import DispatchPipeline
 from actorjobs._engine.services import Services
 from actorjobs._jobs.definition import Definition, normalize_empty_payload
-from actorjobs._jobs.dispatch.routing import (
-    ExternalPublisher,
-    external_publisher,
-    inherited_fields,
-    tenant,
-)
+from actorjobs._jobs.dispatch.routing import ExternalPublisher, external_publisher, inherited_fields
 from actorjobs._jobs.envelope_validation import validate_envelope
 from actorjobs._jobs.middleware import DispatchNext
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.spec import check_job_name, check_options, check_version
 from actorjobs._jobs.options.unique import check_publishable
 from actorjobs._jobs.policy import PolicyFailed
+from actorjobs._jobs.tenant import tenant
 from actorjobs._model import tracestate
 from actorjobs._model.payload_fingerprint import BodyFormat, digest_body
 from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, ReceivedEnvelope, is_run_id, new_traceparent

@@ -15,8 +15,9 @@ from actorjobs._jobs.declare.classes import Job
 from actorjobs._jobs.declare.function import job
 from actorjobs._jobs.declare.ref import JobRef
 from actorjobs._jobs.dispatch.request import RunHandle, build_request
-from actorjobs._jobs.dispatch.routing import bind_handler, dispatching_through, tenant
+from actorjobs._jobs.dispatch.routing import bind_handler, dispatching_through
 from actorjobs._jobs.options.defaults import JobDefaults, apply_defaults
+from actorjobs._jobs.tenant import tenant
 from actorjobs._model.retry import Exponential, Fixed, Retry
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, HistoryEntry, Run, RunState, parse_trace_id
 from actorjobs._model.transaction import Transaction
