@@ -8,7 +8,8 @@
 
 The conditions are checked in memory. When none applies, a group of runs keeps the fast
 path: one call to the dialect, which some databases execute as a single statement.
-`Store.__init__` supplies the implementations.
+`Store` supplies the implementations. It creates the admission policy in `__init__`, and the
+others in `_create_repositories`, which runs on the first access to another repository.
 """
 
 from __future__ import annotations
