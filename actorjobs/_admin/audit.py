@@ -312,7 +312,11 @@ def _audited_name() -> str:
 
 def _is_routine(action: str) -> bool:
     """Return whether this is routine application work, too frequent to audit."""
-    return current_principal() is None and (action == "send" or (action == "cancel" and running_context() is not None))
+    if current_principal() is not None:
+        return False
+    if action == "cancel":
+        return running_context() is not None
+    return action == "send"
 
 
 def _message_target(recipient: str, name: str) -> str:
