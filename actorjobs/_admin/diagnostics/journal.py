@@ -38,10 +38,11 @@ def index_followers(journal: Sequence[StepRecord]) -> Callable[[StepRecord], boo
             latest[parent][fork] = max(entry.seq, latest[parent].get(fork, 0))
 
     def is_followed(entry: StepRecord) -> bool:
-        return any(
-            seq > entry.seq and (fork != own_fork or not own_fork)
-            for parent, own_fork in iter_forks(entry.branch)
-            for fork, seq in latest[parent].items()
-        )
+        for parent, own_fork in iter_forks(entry.branch):
+            for fork, seq in latest[parent].items():
+                is_in_sequence = not own_fork or fork != own_fork
+                if is_in_sequence and seq > entry.seq:
+                    return True
+        return False
 
     return is_followed
