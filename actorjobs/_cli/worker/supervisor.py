@@ -141,9 +141,13 @@ class _Supervisor:
         return max(self._parent.stop_requests, int(self._is_out_of_time))
 
     def _is_finished(self) -> bool:
-        return all(slot.has_usage_error for slot in self._slots) or all(
-            slot.pid is None and (self._stop_requests or not slot.should_run) for slot in self._slots
-        )
+        if all(slot.has_usage_error for slot in self._slots):
+            return True
+        for slot in self._slots:
+            will_start = slot.should_run and not self._stop_requests
+            if slot.pid is not None or will_start:
+                return False
+        return True
 
     def _supervise(self, slot: _Slot) -> None:
         """Start the process if it is due, forward signals to it, and reap it on exit."""
