@@ -62,17 +62,22 @@ def _misread_as(sent: type, members: list[type]) -> type | None:
     fields = _fields(sent)
     if sent in members:
         # Pydantic resolves a tie between the members of a union in favor of the first.
-        return next((member for member in members[: members.index(sent)] if _accepts(member, fields)), None)
+        for member in members[: members.index(sent)]:
+            if _accepts(member, fields):
+                return member
+        return None
     bases = [member for member in members if issubclass(sent, member)]
-    return bases[0] if bases and all(_fields(base).keys() != fields.keys() for base in bases) else None
+    if bases and all(_fields(base).keys() != fields.keys() for base in bases):
+        return bases[0]
+    return None
 
 
 def _accepts(member: type, fields: Mapping[str, _Field]) -> bool:
     accepted = _fields(member)
     required = {name for name, field in accepted.items() if field.is_required}
-    return required <= fields.keys() and all(
-        name in accepted and accepted[name].annotation == field.annotation for name, field in fields.items()
-    )
+    if not required.issubset(fields):
+        return False
+    return all(name in accepted and accepted[name].annotation == field.annotation for name, field in fields.items())
 
 
 def _explain(sent: type, received: type) -> str:
