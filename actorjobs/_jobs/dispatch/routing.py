@@ -161,7 +161,11 @@ def current_effect_scope() -> EffectScope | None:
     An abandoned step stays in effect, because its retry repeats the same effects.
     """
     scope = effect_scope.get()
-    return None if scope is None or (find_ended_lifetime() and not scope.is_abandoned) else scope
+    if scope is None:
+        return None
+    if find_ended_lifetime() is not None and not scope.is_abandoned:
+        return None
+    return scope
 
 
 def with_step_key(envelope: Envelope) -> Envelope:
