@@ -76,11 +76,10 @@ class Source:
             return resolved
         if isinstance(node, ast.Lambda):
             return lambda: None  # A lambda has no return annotation.
-        if any(
-            isinstance(child, ast.Call) or (isinstance(child, ast.Name) and child.id in self._local_names)
-            for child in ast.walk(node)
-        ):
-            raise LookupError
+        for child in ast.walk(node):
+            is_local_name = isinstance(child, ast.Name) and child.id in self._local_names
+            if is_local_name or isinstance(child, ast.Call):
+                raise LookupError
         return eval(ast.unparse(node), self._names)
 
     def is_self(self, node: ast.expr) -> bool:
