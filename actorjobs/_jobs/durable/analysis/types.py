@@ -113,12 +113,18 @@ def _add(codecs: _Codecs, name: ast.expr, get_codec: Callable[[], TypeCodec]) ->
 
 def _look_up(codecs: _Codecs, names: Sequence[str]) -> list[TypeCodec]:
     """Return the codecs for any of the names, preferring exact matches to patterns."""
-    patterns = [escape(name) for name in names if escape(name) in codecs] or [
-        pattern for pattern in codecs if any(fnmatchcase(name, pattern) for name in names)
-    ]
-    matches = [codec for pattern in patterns for codec in codecs[pattern]]
-    known = [codec for codec in matches if codec is not None]
-    return known if len(known) == len(matches) else []
+    patterns = [escape(name) for name in names if escape(name) in codecs]
+    if not patterns:
+        for pattern in codecs:
+            if any(fnmatchcase(name, pattern) for name in names):
+                patterns.append(pattern)
+    matches: list[TypeCodec] = []
+    for pattern in patterns:
+        for codec in codecs[pattern]:
+            if codec is None:
+                return []
+            matches.append(codec)
+    return matches
 
 
 def _pattern(name: ast.expr) -> str | None:
