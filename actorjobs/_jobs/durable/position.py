@@ -77,13 +77,13 @@ class UnreachedEntries:
             for entry in self.entries.values():
                 for parent, fork in iter_forks(entry.branch):
                     self._index[parent].setdefault(fork, set()).add(entry.name)
-        return [
-            self.entries[name]
-            for parent, own_fork in iter_forks(branch.path)
-            for fork, names in self._index[parent].items()
-            if not fork or (fork != own_fork and branch.has_stable_path)
-            for name in names
-        ]
+        entries: list[Entry] = []
+        for parent, own_fork in iter_forks(branch.path):
+            for fork, names in self._index[parent].items():
+                is_other_fork = fork != own_fork and branch.has_stable_path
+                if not fork or is_other_fork:
+                    entries.extend(self.entries[name] for name in names)
+        return entries
 
 
 class Position:
@@ -147,7 +147,9 @@ class Position:
             has_next = any(entry.seq > branch.last_seq and entry.state == StepState.DONE for entry in unreached)
             self._dry_run = _DryRun(name, is_likely_ahead=has_next and self.has_stop_ahead(branch, before))
             self._on_dry_run()
-        if not self._dry_run.is_complete or (self._dry_run.operation in self._is_ahead and (pending or not unreached)):
+        is_decided = self._dry_run.operation in self._is_ahead
+        has_reached_position = pending is not None or not unreached
+        if not self._dry_run.is_complete or (is_decided and has_reached_position):
             self.stop_dry_run()
         if len(branch.skipped) >= MAX_SKIPPED:
             self.stop_dry_run(complete=True)
@@ -156,11 +158,13 @@ class Position:
 
     def has_stop_ahead(self, branch: Branch, before: float) -> bool:
         """Return whether a branch has yet to reach an entry that is pending, unsuccessful, or timed out."""
-        return any(
-            entry.state != StepState.DONE or (entry.kind == StepKind.WAIT and entry.source is None)
-            for entry in self._unreached.in_sequence_with(branch)
-            if entry.seq < before and not entry.is_compensation
-        )
+        for entry in self._unreached.in_sequence_with(branch):
+            if entry.seq >= before or entry.is_compensation:
+                continue
+            has_timed_out = entry.kind == StepKind.WAIT and entry.source is None
+            if entry.state != StepState.DONE or has_timed_out:
+                return True
+        return False
 
     def bypass(self, kind: str) -> bool:
         """Return whether to leave out an added operation on the way to a compensation."""
