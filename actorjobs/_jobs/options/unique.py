@@ -235,7 +235,8 @@ def _check_by(by: Iterable[str]) -> tuple[str, ...]:
     if isinstance(by, str) or not isinstance(by, list | tuple | set | frozenset):
         raise InvalidOption(f"by must be a list of field names, as in by=('email',), got {describe(by)}.")
     names = tuple(map(normalize_name, cast("Iterable[object]", by)))
-    if not 1 <= len(names) <= _MAX_FIELDS or not all(isinstance(name, str) and name for name in names):
+    has_invalid_name = not all(isinstance(name, str) and name for name in names)
+    if has_invalid_name or not 1 <= len(names) <= _MAX_FIELDS:
         raise InvalidOption(f"by must name 1 to {_MAX_FIELDS} fields. Omit it to compare the whole payload.")
     return tuple(sorted(set(cast("tuple[str, ...]", names))))
 
