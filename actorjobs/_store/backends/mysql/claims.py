@@ -129,10 +129,11 @@ def _read_next_due(where: tuple[str, str], now: datetime) -> _Search[ClaimResult
 
 def _read_levels(rows: Iterable[Sequence[Any]]) -> list[Sequence[Any]]:
     """Sort by descending priority, and replace the zero dates of corrupt rows."""
-    return [
-        (now, priority, *(None if at is None else to_naive(from_naive(at)) for at in earliest))
-        for now, priority, *earliest in sorted(rows, key=lambda row: -row[1])
-    ]
+    levels: list[Sequence[Any]] = []
+    for now, priority, *earliest in sorted(rows, key=lambda row: -row[1]):
+        times = [None if at is None else to_naive(from_naive(at)) for at in earliest]
+        levels.append((now, priority, *times))
+    return levels
 
 
 def _seconds_until_due(levels: Sequence[Any], now: datetime) -> float | None:
