@@ -258,8 +258,17 @@ def _capture_error(outcome: Any) -> None:
 
 
 def _build_request(task: Any, ctx: JobContext[Any], metadata: Mapping[str, Any], task_id: str) -> dict[str, Any]:
+    headers: Mapping[str, Any] = metadata.get("headers") or {}
+    route: Mapping[str, Any] = metadata.get("route") or {}
+    delivery_info: dict[str, Any] = {
+        "exchange": "",
+        "routing_key": ctx.queue,
+        "priority": None,
+        **route,
+        "redelivered": ctx.attempt > ctx.failures + 1,
+    }
     return {
-        **(metadata.get("headers") or {}),  # Celery exposes these as attributes and as `headers`.
+        **headers,  # Celery exposes these as attributes and as `headers`.
         **{name: metadata.get(name) for name in REQUEST_HEADERS},
         **extract_continuation(metadata),
         **extract_reprs(metadata),
@@ -271,13 +280,7 @@ def _build_request(task: Any, ctx: JobContext[Any], metadata: Mapping[str, Any],
         "reply_to": metadata.get("reply_to"),
         "correlation_id": task_id,
         "hostname": socket.gethostname(),
-        "delivery_info": {
-            "exchange": "",
-            "routing_key": ctx.queue,
-            "priority": None,
-            **(metadata.get("route") or {}),
-            "redelivered": ctx.attempt > ctx.failures + 1,
-        },
+        "delivery_info": delivery_info,
     }
 
 
