@@ -153,22 +153,28 @@ def read_signature(signature: Any, parent: Call, *, first: Any = None, chain: Se
     """
     celery_options: Mapping[str, Any] = signature.get("options") or {}
     is_immutable = bool(signature.get("immutable"))
-    args = signature.get("args") or ()
-    names = {"id": "task_id", "reply_to": "reply_to", "group": "group_id", "group_index": "group_index"}
-    metadata = {name: celery_options.get(option) for name, option in names.items()}
-    metadata |= {"root_id": parent.metadata.get("root_id") or parent.id, "parent_id": parent.id}
+    args: Sequence[Any] = signature.get("args") or ()
+    if first is not None and not is_immutable:
+        args = [first, *args]
     limits = {"timelimit": [celery_options.get("time_limit"), celery_options.get("soft_time_limit")]}
-    metadata |= limits | {
+    metadata: dict[str, Any] = {
+        "id": celery_options.get("task_id"),
+        "reply_to": celery_options.get("reply_to"),
+        "group": celery_options.get("group_id"),
+        "group_index": celery_options.get("group_index"),
+        "root_id": parent.metadata.get("root_id") or parent.id,
+        "parent_id": parent.id,
+        **limits,
         "ignore_result": celery_options.get("ignore_result"),
         "headers": celery_options.get("headers"),
+        **extract_reprs(celery_options),
     }
-    metadata |= extract_reprs(celery_options)
     priority = run_priority(celery_options.get("priority"), parent.broker)
     return Call(
         broker=parent.broker,
         task=signature["task"],
         id=celery_options.get("task_id") or parent.id,
-        args=args if first is None or is_immutable else [first, *args],
+        args=args,
         kwargs=signature.get("kwargs") or {},
         options=_dispatch_options({**celery_options, **limits}, priority) | {"meta": {"celery": metadata}},
         links=_as_sequence(celery_options.get("link")),
