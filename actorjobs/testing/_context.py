@@ -90,9 +90,13 @@ class FakeContext(DurableContext[C]):
         unknown = set(fields) - set(FakeFields.__annotations__)
         if unknown:
             raise TypeError(f"fake_context() got unexpected keyword arguments: {', '.join(sorted(unknown))}.")
-        state = fields.get("state")
-        tenant = fields.get("tenant")
         run_id = fields.get("run_id") or new_id()
+        idempotency_key = fields.get("idempotency_key") or run_id
+        tenant = fields.get("tenant")
+        if tenant is not None:
+            tenant = normalize_tenant(tenant)
+        state = fields.get("state")
+        checkpoint = codec.encode(state, what="state") if state else None
         self._local_backend = LocalBackend()
         super().__init__(
             run_id=run_id,
@@ -101,15 +105,11 @@ class FakeContext(DurableContext[C]):
             attempt=fields.get("attempt", 1),
             failures=fields.get("failures", 0),
             max_attempts=fields.get("max_attempts", 5),
-            tenant=None if tenant is None else normalize_tenant(tenant),
+            tenant=tenant,
             traceparent=fields.get("traceparent") or new_traceparent(),
             deadline=fields.get("deadline"),
             app=app,
-            _internals=ContextInternals(
-                self._local_backend,
-                fields.get("idempotency_key") or run_id,
-                checkpoint=codec.encode(state, what="state") if state else None,
-            ),
+            _internals=ContextInternals(self._local_backend, idempotency_key, checkpoint=checkpoint),
             _meta=codec.encode(fields.get("meta", {})),
             _actor=fields.get("actor"),
             batch=fields.get("batch"),
