@@ -73,13 +73,24 @@ class MemoryRun:
         self.envelope = envelope
         self.fingerprint: str | None = row["fingerprint"]
         self.key_expires_at: datetime | None = row["key_expires_at"]
+        if envelope.after:
+            state = RunState.SCHEDULED
+            available_at = BLOCKED_UNTIL
+        else:
+            state = RunState(row["state"])
+            available_at = row["available_at"]
+        uniqueness_config = row["uniqueness_config"]
+        if uniqueness_config:
+            uniqueness_config = decode(uniqueness_config)
         self.run = Run(
             **{name: getattr(envelope, name) for name in _SHARED_FIELDS},
-            **{name: row[name] for name in ("inserted_at", "expires_at", "unique_digest")},
             namespace="test",
-            state=RunState.SCHEDULED if envelope.after else RunState(row["state"]),
-            available_at=BLOCKED_UNTIL if envelope.after else row["available_at"],
-            uniqueness_config=row["uniqueness_config"] and decode(row["uniqueness_config"]),
+            state=state,
+            inserted_at=row["inserted_at"],
+            available_at=available_at,
+            expires_at=row["expires_at"],
+            unique_digest=row["unique_digest"],
+            uniqueness_config=uniqueness_config,
         )
         self.has_journal = False
         self.exceptions: list[tuple[BaseException, str]] = []
