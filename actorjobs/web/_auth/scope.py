@@ -60,18 +60,15 @@ class Scope:
         """
         if isinstance(dimensions.get("tenants"), list | tuple | set | frozenset):
             dimensions["tenants"] = {normalize_tenant(item, "each item of tenants") for item in dimensions["tenants"]}
+        restricted: dict[str, tuple[str, ...]] = {}
         for dimension, names in dimensions.items():
+            if names is None:
+                continue
             is_collection = isinstance(names, list | tuple | set | frozenset)
-            if names is not None and not (
-                is_collection and all(_is_exact_name(name) for name in dimensions[dimension])
-            ):
+            if not is_collection or not all(map(_is_exact_name, dimensions[dimension])):
                 raise InvalidOption(f'{dimension} must be a list of exact names without wildcards, such as ["a", "b"].')
-        restricted: dict[str, list[str]] = {
-            dimension: [normalize_name(name) for name in names]
-            for dimension, names in dimensions.items()
-            if names is not None
-        }
-        return cls(**{dimension: tuple(sorted(names)) for dimension, names in restricted.items()})
+            restricted[dimension] = tuple(sorted(normalize_name(name) for name in dimensions[dimension]))
+        return cls(**restricted)
 
     @property
     def _restrictions(self) -> dict[str, tuple[str, ...]]:
@@ -173,10 +170,12 @@ class Scope:
         Returns:
             An error that lists the allowed queues, jobs and tenants.
         """
-        allowed = " and ".join(
-            f"{dimension.removesuffix('s') if len(names) == 1 else dimension} {', '.join(names) or '(none)'}"
-            for dimension, names in self._restrictions.items()
-        )
+        descriptions: list[str] = []
+        for dimension, names in self._restrictions.items():
+            label = dimension.removesuffix("s") if len(names) == 1 else dimension
+            listed = ", ".join(names) or "(none)"
+            descriptions.append(f"{label} {listed}")
+        allowed = " and ".join(descriptions)
         return PolicyDenied(f"Your access is limited to {allowed}.")
 
 
