@@ -37,6 +37,11 @@ class _Entry:
         age = time.monotonic() - self.started_at
         return age >= MIN_TTL_FACTOR * self.duration and (self.is_invalidated or age >= ttl)
 
+    def needs_refresh(self, ttl: float) -> bool:
+        if not self.task.done():
+            return False
+        return self.task.exception() is not None or self.is_expired(ttl)
+
 
 class QueryCache:
     """A cache of query results. Concurrent requests for a key share one query."""
@@ -71,7 +76,7 @@ async def _get_or_load(
 ) -> T:
     key = f"{current_tenant()!r} {key}"  # A policy may show each tenant different results.
     entry = entries.get(key)
-    if entry is None or (entry.task.done() and (entry.task.exception() is not None or entry.is_expired(ttl))):
+    if entry is None or entry.needs_refresh(ttl):
         if len(entries) >= MAX_ENTRIES:
             entries.clear()
         has_result = entry is not None and entry.task.exception() is None
