@@ -29,11 +29,15 @@ def build_menu(user: User) -> list[list[tuple[str, str, str]]]:
     """Return the path, label and icon of the pages that the user can open, in groups."""
     scope = get_scope(user)
     hidden = {"/": not scope.is_unrestricted, "/audit": "audit" not in user.permissions}
-    visible = (
-        [(path, *page) for path, page in group.items() if scope.allows_path(path) and not hidden.get(path)]
-        for group in MENU
-    )
-    return [group for group in visible if group]
+    menu: list[list[tuple[str, str, str]]] = []
+    for group in MENU:
+        pages: list[tuple[str, str, str]] = []
+        for path, (label, icon) in group.items():
+            if scope.allows_path(path) and not hidden.get(path):
+                pages.append((path, label, icon))
+        if pages:
+            menu.append(pages)
+    return menu
 
 
 async def load_badges(user: User, data: Queries) -> dict[str, tuple[str, str]]:
