@@ -104,14 +104,12 @@ class UserRedactor:
         """Select and redact a run's journal entries and messages for this user."""
         if not steps and not messages:
             return JournalView()
-        view = await asyncio.to_thread((await self.refresh()).redact_journal, run, steps, messages)
+        registry = await self.refresh()
+        view = await asyncio.to_thread(registry.redact_journal, run, steps, messages)
         if "payloads" in self._user.permissions:
             return view
         return view._replace(
-            steps=[
-                replace(step, result=None, checkpoint=None, error=step.error and _strip_error(step.error))
-                for step in view.steps
-            ],
+            steps=[_strip_step(step) for step in view.steps],
             messages=[replace(message, value=None, reason=None) for message in view.messages],
         )
 
@@ -145,6 +143,11 @@ def redact_stream(redactor: Redactor, entries: Sequence[StreamEntry]) -> dict[st
 
 def _strip_error(error: ErrorInfo) -> ErrorInfo:
     return replace(error, message="", stack="", frames=())
+
+
+def _strip_step(step: StepRecord) -> StepRecord:
+    error = None if step.error is None else _strip_error(step.error)
+    return replace(step, result=None, checkpoint=None, error=error)
 
 
 def _strip_contents(run: Run) -> Run:
@@ -206,12 +209,11 @@ def strip_secret_defaults(schema: Any, secret_fields: frozenset[str]) -> Any:
         return schema
     keywords = dict(cast("Mapping[str, Any]", schema))
     if isinstance(keywords.get("properties"), Mapping):
-        keywords["properties"] = {
-            name: {key: value for key, value in subschema.items() if key not in ("default", "examples")}
-            if name in secret_fields or is_secret_name(name)
-            else subschema
-            for name, subschema in keywords["properties"].items()
-        }
+        properties: dict[str, Any] = dict(keywords["properties"])
+        for name, subschema in keywords["properties"].items():
+            if name in secret_fields or is_secret_name(name):
+                properties[name] = {key: item for key, item in subschema.items() if key not in ("default", "examples")}
+        keywords["properties"] = properties
     return {key: strip_secret_defaults(value, secret_fields) for key, value in keywords.items()}
 
 
