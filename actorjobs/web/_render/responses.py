@@ -58,9 +58,15 @@ class Renderer:
 
         The default status is 422 if `context` has an `error_message`, and 200 otherwise.
         """
-        status = status or (422 if context.get("error_message") else 200)
+        if status is None:
+            status = 422 if context.get("error_message") else 200
         path = self._request.url.path.removeprefix(self._request.scope.get("root_path", ""))
+        current_url = self._request.url.path
+        if self._request.url.query:
+            current_url += f"?{self._request.url.query}"
         theme = self._request.cookies.get("actorjobs_theme")
+        if theme not in ("light", "dark"):
+            theme = None
         variables: dict[str, Any] = {
             "has_session": self._has_session,
             "dashboard": self._state,
@@ -68,10 +74,10 @@ class Renderer:
             "allows_path": get_scope(self._user).allows_path,
             "url": self.url,
             "path": path,
-            "current_url": self._request.url.path + (f"?{self._request.url.query}" if self._request.url.query else ""),
+            "current_url": current_url,
             "now": await self._data.now(),
             "zone": self.zone,
-            "theme": theme if theme in ("light", "dark") else None,
+            "theme": theme,
             "is_live": status == 200 and template not in FORM_TEMPLATES,
             "menu": build_menu(self._user),
             "badges": await load_badges(self._user, self._data),
