@@ -228,8 +228,12 @@ def _describe_suspension(attempt: Attempt, steps: Sequence[StepRecord], open_ent
         return _Wait("sleep", "Slept", "Sleeping", cause.name)
     if cause.kind is not StepKind.WAIT:
         return _Wait("retrying", "Waited for the next try", "Waiting for the next try", cause.name)
-    names = [cause.source] if cause.source and not cause.other_run else cause.awaited_messages
-    sources = [f'"{name}"' for name in names] + (["another run"] if cause.other_run or cause.awaited_runs else [])
+    if cause.source and not cause.other_run:
+        sources = [f'"{cause.source}"']
+    else:
+        sources = [f'"{name}"' for name in cause.awaited_messages]
+    if cause.other_run or cause.awaited_runs:
+        sources.append("another run")
     if not sources:  # The wait has timed out or was canceled.
         return _Wait("queued", "Waited", "Waiting", cause.name)
     awaited = " or ".join(sources)
