@@ -16,6 +16,7 @@ from actorjobs._model.principal import current_principal
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import reads, sanitize_text, writes
 from actorjobs._store.reports import AuditEntry
+from actorjobs._store.schema.columns import Values
 from actorjobs._store.schema.tables import audit_log
 from actorjobs._store.sql.corruption import sanitize_row
 from actorjobs._store.user_transactions import TransactionalRepository
@@ -81,16 +82,17 @@ class AuditStore(TransactionalRepository):
         """List entries, newest first by default, continuing from the ID `cursor`."""
         query = select(audit_log).where(audit_log.c.namespace == self._context.namespace)
         if cursor is not None:
-            query = query.where(audit_log.c.id > cursor if oldest_first else audit_log.c.id < cursor)
+            is_after_cursor = audit_log.c.id > cursor if oldest_first else audit_log.c.id < cursor
+            query = query.where(is_after_cursor)
         if since is not None:
             query = query.where(audit_log.c.at >= since)
         if principal is not None:
             query = query.where(audit_log.c.principal == truncate_name(principal))
         if actions is not None:
             query = query.where(audit_log.c.action.in_([truncate_name(action) for action in actions]))
-        query = query.order_by(audit_log.c.id if oldest_first else audit_log.c.id.desc()).limit(limit)
-        rows = (sanitize_row(audit_log, row)[0] for row in connection.execute(query).mappings().all())
-        return [AuditEntry(**{name: value for name, value in row.items() if name != "namespace"}) for row in rows]
+        order = audit_log.c.id if oldest_first else audit_log.c.id.desc()
+        rows = connection.execute(query.order_by(order).limit(limit)).mappings().all()
+        return [_row_to_entry(row) for row in rows]
 
     @writes
     def purge(self, connection: Connection, before: datetime) -> int:
@@ -106,3 +108,9 @@ class AuditStore(TransactionalRepository):
         ids = connection.scalars(query.order_by(audit_log.c.at).limit(PURGE_BATCH_SIZE)).all()
         connection.execute(delete(audit_log).where(audit_log.c.id.in_(ids)))
         return len(ids)
+
+
+def _row_to_entry(stored: Values) -> AuditEntry:
+    values, _ = sanitize_row(audit_log, stored)
+    fields = {name: value for name, value in values.items() if name != "namespace"}
+    return AuditEntry(**fields)
