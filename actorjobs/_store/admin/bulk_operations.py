@@ -6,6 +6,7 @@ One process executes each operation, but any process can display or stop it.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from actorjobs._store.context import Repository, reads, sanitize_text, writes
 from actorjobs._store.reports import Operation
 from actorjobs._store.schema.columns import Values
 from actorjobs._store.schema.tables import operations
+from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.corruption import read_json_column, sanitize_row
 from actorjobs._support.text import plural
 
@@ -26,6 +28,33 @@ PROGRESS_TIMEOUT: Final = timedelta(seconds=15)
 MAX_FAILURES: Final = 20
 """The maximum number of failed runs to store, each with a truncated reason."""
 MAX_REASON_LENGTH: Final = 300
+
+
+@dataclass(frozen=True)
+class _OperationRow(TypedRow):
+    """A stored operation. See `Operation` for most fields."""
+
+    id: int
+    namespace: str
+    action: str
+    target: str
+    scope: str
+    runs: int | None
+    processed: int
+    total: int
+    skipped: int
+    failed: str | None
+    error: str | None
+    stopped_by: str | None
+    seen_at: datetime
+    ended_at: datetime | None
+
+    def is_abandoned(self, now: datetime) -> bool:
+        """Return whether the process stopped reporting progress before the operation finished."""
+        return self.ended_at is None and now - self.seen_at > PROGRESS_TIMEOUT
+
+
+_OPERATIONS: Final = _OperationRow.select(operations)
 
 
 class OperationStore(Repository):
@@ -68,9 +97,10 @@ class OperationStore(Repository):
     ) -> None:
         """Record the final result. `failed` contains `(run ID, reason)` pairs."""
         now = self._context.now(connection)
-        reasons = {
-            run_id: (sanitize_text(reason) or "")[:MAX_REASON_LENGTH] for run_id, reason in failed[:MAX_FAILURES]
-        }
+        reasons: dict[str, str] = {}
+        for run_id, reason in failed[:MAX_FAILURES]:
+            text = sanitize_text(reason) or ""
+            reasons[run_id] = text[:MAX_REASON_LENGTH]
         counts = {"runs": runs, "processed": processed, "total": total, "skipped": skipped}
         errors = {"failed": encode(reasons), "error": sanitize_text(error)}
         self._update(connection, operation_id, **counts, **errors, seen_at=now, ended_at=now)
@@ -89,15 +119,31 @@ class OperationStore(Repository):
     @reads
     def get(self, connection: Connection, operation_id: int) -> Operation | None:
         """Fetch an operation, or return `None` if it does not exist."""
-        row = connection.execute(select(operations).where(self._has_id(operation_id))).mappings().first()
-        return None if row is None else _row_to_operation(row, self._context.now(connection))
+        stored = connection.execute(_OPERATIONS.where(self._has_id(operation_id))).mappings().first()
+        if stored is None:
+            return None
+        return _row_to_operation(stored, self._context.now(connection))
 
 
-def _row_to_operation(row: Values, now: datetime) -> Operation:
-    row, _ = sanitize_row(operations, row)
-    values = {name: value for name, value in row.items() if name not in ("namespace", "seen_at", "failed")}
-    if row["ended_at"] is None and now - row["seen_at"] > PROGRESS_TIMEOUT:
-        total = plural(row["total"], "run", "{:,}".format)
-        values["error"] = f"The process exited after {row['processed']:,} of {total}. Start the operation again."
-    failed: Mapping[str, str] = read_json_column(row, "failed", dict, []) or {}
-    return Operation(**values, failed=failed)
+def _row_to_operation(stored: Values, now: datetime) -> Operation:
+    values, _ = sanitize_row(operations, stored)
+    row = _OperationRow.read(values)
+    error = row.error
+    if row.is_abandoned(now):
+        total = plural(row.total, "run", "{:,}".format)
+        error = f"The process exited after {row.processed:,} of {total}. Start the operation again."
+    failed: Mapping[str, str] = read_json_column(values, "failed", dict, []) or {}
+    return Operation(
+        id=row.id,
+        action=row.action,
+        target=row.target,
+        scope=row.scope,
+        runs=row.runs,
+        processed=row.processed,
+        total=row.total,
+        skipped=row.skipped,
+        failed=failed,
+        error=error,
+        stopped_by=row.stopped_by,
+        ended_at=row.ended_at,
+    )
