@@ -31,12 +31,14 @@ class _Condition:
     """A condition of the form `payload.PATH=VALUE` or `text=VALUE`."""
 
     def __init__(self, condition: object) -> None:
-        self.name, _, value = condition.partition("=") if isinstance(condition, str) else ("", "", "")
+        text = condition if isinstance(condition, str) else ""
+        self.name, _, value = text.partition("=")
         root, *self.path = self.name.split(".")
         value = value.strip()
         self.value = value
         is_field = root == "payload" and bool(self.path) and all(self.path)
-        if not (is_field or self.name == "text") or not value or not value.isprintable():
+        has_valid_name = is_field or self.name == "text"
+        if not has_valid_name or not value or not value.isprintable():
             raise InvalidOption(
                 "Identify the data subject as payload.FIELD=VALUE or text=VALUE, such as payload.email=a@example.com."
             )
@@ -44,46 +46,57 @@ class _Condition:
             raise InvalidOption(
                 f"text= requires at least {MIN_TEXT_LENGTH} characters. Use payload.FIELD= for a shorter value."
             )
-        self.is_distinct = (
-            not is_field or "@" in value[1:-1] or (len(value) >= MIN_DISTINCT_LENGTH and not value.isdigit())
-        )
+        is_address = "@" in value[1:-1]
+        is_long_text = len(value) >= MIN_DISTINCT_LENGTH and not value.isdigit()
+        self.is_distinct = not is_field or is_address or is_long_text
         """Whether the value identifies the subject even outside its field.
 
         A value such as 42 does not, because it could be an amount or an order number.
         """
-        plain_forms = {*spellings(value), *spellings(value.lower() if self.is_distinct else value), digest_value(value)}
+        plain_forms = {*spellings(value), digest_value(value)}
+        if self.is_distinct:
+            plain_forms.update(spellings(value.lower()))
         # Also match each form as it is escaped in stored JSON.
         forms = plain_forms | {json.dumps(form, ensure_ascii=False)[1:-1] for form in plain_forms}
         self.forms = {form.lower() for form in forms}
         alternatives = "|".join(map(re.escape, sorted(forms)))
-        field = "[._]".join(map(re.escape, self.path))
-        pattern = (
-            f"(?i:{alternatives})" if self.is_distinct else rf"(?:payload\.)?{field}(?:[=:] ?|%3D)'?(?:{alternatives})"
-        )
+        if self.is_distinct:
+            pattern = f"(?i:{alternatives})"
+        else:
+            field = "[._]".join(map(re.escape, self.path))
+            pattern = rf"(?:payload\.)?{field}(?:[=:] ?|%3D)'?(?:{alternatives})"
         self.word_pattern = re.compile(pattern.join(_WORD_BOUNDARIES))
         self.key_pattern = re.compile(pattern.join(_KEY_BOUNDARIES))
 
     def equals(self, value: object) -> bool:
         text = str(value).strip() if isinstance(value, str | int | float) else ""
-        return text.lower() == self.value.lower() if self.is_distinct else text == self.value
+        if self.is_distinct:
+            return text.lower() == self.value.lower()
+        return text == self.value
 
     def is_in(self, text: str, *, is_key: bool) -> bool:
         lower = text.lower()
         # A substring test is much faster than the regex and the JSON parsing below.
         if not any(form in lower for form in self.forms):
             return False
-        if (self.key_pattern if is_key else self.word_pattern).search(text):
+        pattern = self.key_pattern if is_key else self.word_pattern
+        if pattern.search(text):
             return True
-        value = try_parse_json(text)
-        envelopes = _values_at(value, ["payload"])
-        return any(self.equals(candidate) for payload in (value, *envelopes) for candidate in self.values_in(payload))
+        document = try_parse_json(text)
+        # The text may be a payload, or envelopes that contain payloads.
+        for payload in (document, *_values_at(document, ["payload"])):
+            if any(self.equals(candidate) for candidate in self.values_in(payload)):
+                return True
+        return False
 
     def values_in(self, payload: Any) -> list[Any]:
         """Return the payload's values for this field.
 
         Django and Celery tasks may keep their arguments under `kwargs`.
         """
-        return [*_values_at(payload, self.path), *_values_at(payload, ["kwargs", *self.path])] if self.path else []
+        if not self.path:
+            return []
+        return [*_values_at(payload, self.path), *_values_at(payload, ["kwargs", *self.path])]
 
 
 class DataSubject:
@@ -104,20 +117,27 @@ class DataSubject:
     def may_appear_in(self, text: str, *, only_distinct: bool = False) -> bool:
         """Return whether the text contains any of the values, even as a substring."""
         lower = text.lower()
-        return any(
-            form in lower
-            for condition in self._conditions
-            if condition.is_distinct or not only_distinct
-            for form in condition.forms
-        )
+        for condition in self._conditions:
+            if only_distinct and not condition.is_distinct:
+                continue
+            if any(form in lower for form in condition.forms):
+                return True
+        return False
 
     def owns(self, payload: Any) -> bool | None:
         """Return whether the payload's fields identify only this subject.
 
         The result is `None` if the payload has none of the conditions' fields.
         """
-        matches = [list(map(condition.equals, condition.values_in(payload))) for condition in self._conditions]
-        return any(all(field_matches) for field_matches in matches if field_matches) if any(matches) else None
+        has_field = False
+        for condition in self._conditions:
+            values = condition.values_in(payload)
+            if not values:
+                continue
+            if all(condition.equals(value) for value in values):
+                return True
+            has_field = True
+        return False if has_field else None
 
 
 def try_parse_json(text: str | None) -> Any:
@@ -136,6 +156,7 @@ def _values_at(value: Any, path: Sequence[str]) -> Iterator[Any]:
         if isinstance(node, list):
             stack += [(item, depth) for item in node]  # pyright: ignore[reportUnknownVariableType]
         elif depth == len(path):
-            yield from () if node is None else (node,)
+            if node is not None:
+                yield node
         elif isinstance(node, dict):
             stack.append((cast("dict[str, Any]", node).get(path[depth]), depth + 1))
