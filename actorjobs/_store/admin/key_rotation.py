@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection, Table, and_, literal, or_, select
+from sqlalchemy import ColumnElement, Connection, Select, Table, and_, literal, or_, select
 
 from actorjobs._codec.encryption import ENCRYPTED, Keys, is_encrypted, parse_key_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.batches import callback_jobs
 from actorjobs._store.schedules import scheduled_job_name
-from actorjobs._store.schema.bulk import update_rows
+from actorjobs._store.schema.bulk import Change, update_rows
+from actorjobs._store.schema.columns import Values
 from actorjobs._store.schema.tables import metadata, runs
 from actorjobs._store.sql.cipher import COLUMNS, CORRUPT
 
@@ -48,7 +49,22 @@ class Rotation:
     unknown_jobs: Counter[str] = field(default_factory=Counter[str])
 
 
-class _Change(NamedTuple):
+class _Row(NamedTuple):
+    """A row of any table with encrypted columns."""
+
+    key: tuple[Any, ...]
+    """The values of the primary key."""
+    owner: str
+    """The ID or name to which the row's ciphertexts are bound."""
+    job: str
+    """The name of the job, or an empty string for a batch or a schedule."""
+    stored: Mapping[str, object]
+    """The values of the encrypted columns, by name."""
+
+
+class _Rewrite(NamedTuple):
+    """The replacement of one stored value."""
+
     key: tuple[Any, ...]
     column: str
     old: str
@@ -75,39 +91,42 @@ class Rotator:
         return self._result
 
     async def _rotate(self, table: Table) -> None:
-        key = list(table.primary_key)
-        names = COLUMNS[table.name]
-        query = select(*key, *(table.c[name] for name in names)).order_by(*key).limit(ROTATION_BATCH_SIZE)
-        if "namespace" in table.c:
-            query = query.add_columns(table.c.get("job", literal(""))).where(
-                table.c.namespace == self._context.namespace
-            )
-        else:
-            query = query.add_columns(runs.c.job).join(runs, runs.c.id == table.c.run_id)
-            query = query.where(runs.c.namespace == self._context.namespace)
+        query = self._build_query(table)
         page = query
-        owner_index = int(key[0].name == "namespace")
-        while rows := await self._context.read_all(page):
-            changes = [
-                _Change(tuple(row[: len(key)]), name, old, new)
-                for row in rows
-                for name, old in zip(names, row[len(key) :], strict=False)
-                if (new := self._convert(row[-1], row[owner_index], name, old)) is not None
-            ]
-            written = len(changes)
-            if changes and not self._dry_run:
-                written = await self._context.database.write(partial(_write, table, changes))
+        while results := await self._context.read_all(page):
+            rows = [_read_row(table, result) for result in results]
+            rewrites = self._plan_rewrites(rows)
+            written = len(rewrites)
+            if rewrites and not self._dry_run:
+                written = await self._context.database.write(partial(_write, table, rewrites))
             self._result.changed += written
-            self._result.missed += len(changes) - written
-            # Avoid a row-value comparison, for which MariaDB does not use an index.
-            first = rows[-1][0]
-            last = rows[-1][len(key) - 1]
-            page = query.where(key[0] >= first, or_(key[0] > first, key[-1] > last))
+            self._result.missed += len(rewrites) - written
+            page = query.where(*_is_after(table, rows[-1]))
 
-    def _convert(self, job: str, owner: str, column: str, stored: object) -> str | None:
+    def _build_query(self, table: Table) -> Select[Any]:
+        """Select the primary key, the encrypted columns and the job of a table's first rows."""
+        key = list(table.primary_key)
+        encrypted = [table.c[name] for name in COLUMNS[table.name]]
+        query = select(*key, *encrypted).order_by(*key).limit(ROTATION_BATCH_SIZE)
+        if "namespace" in table.c:
+            job = table.c.get("job", literal(""))
+            return query.add_columns(job).where(table.c.namespace == self._context.namespace)
+        query = query.add_columns(runs.c.job).join(runs, runs.c.id == table.c.run_id)
+        return query.where(runs.c.namespace == self._context.namespace)
+
+    def _plan_rewrites(self, rows: Sequence[_Row]) -> list[_Rewrite]:
+        rewrites: list[_Rewrite] = []
+        for row in rows:
+            for column, old in row.stored.items():
+                if not isinstance(old, str) or not old:
+                    continue
+                new = self._convert(row.job, row.owner, column, old)
+                if new is not None:
+                    rewrites.append(_Rewrite(row.key, column, old, new))
+        return rewrites
+
+    def _convert(self, job: str, owner: str, column: str, stored: str) -> str | None:
         """Return the new stored value, or `None` to leave it unchanged."""
-        if not isinstance(stored, str) or not stored:
-            return None
         text = self._cipher.decrypt(owner, stored)
         if is_encrypted(text):
             self._result.missing_keys[parse_key_id(text)] += 1
@@ -117,7 +136,7 @@ class Rotator:
             return None
         if self._decrypt:
             return text if is_encrypted(stored) else None
-        jobs = callback_jobs(text) if column.endswith("_calls") else [job or scheduled_job_name(text)]
+        jobs = _find_jobs(job, column, text)
         unknown = [name for name in jobs if name not in self._cipher.jobs]
         if unknown:
             if not is_encrypted(stored):
@@ -131,6 +150,34 @@ class Rotator:
         return None if _encryption_layout(new) == _encryption_layout(stored) else new
 
 
+def _read_row(table: Table, result: Sequence[Any]) -> _Row:
+    """Split a result of `Rotator._build_query` into its parts."""
+    *values, job = result
+    key_length = len(table.primary_key)
+    key = tuple(values[:key_length])
+    owner = key[1] if "namespace" in table.primary_key.columns else key[0]
+    stored = dict(zip(COLUMNS[table.name], values[key_length:], strict=True))
+    return _Row(key, owner, job, stored)
+
+
+def _is_after(table: Table, row: _Row) -> list[ColumnElement[bool]]:
+    """Build the conditions for the rows that follow a row in primary key order."""
+    columns = list(table.primary_key)
+    first = row.key[0]
+    last = row.key[-1]
+    # Avoid a row-value comparison, for which MariaDB does not use an index.
+    return [columns[0] >= first, or_(columns[0] > first, columns[-1] > last)]
+
+
+def _find_jobs(job: str, column: str, text: str) -> Sequence[str]:
+    """Return the jobs whose options determine how a decrypted value is stored."""
+    if column.endswith("_calls"):
+        return callback_jobs(text)
+    if job:
+        return [job]
+    return [scheduled_job_name(text)]
+
+
 def _plaintext_suffix(stored: str) -> str:
     """Return the text that follows the ciphertext."""
     return stored[len(ENCRYPTED) :].partition('"')[2]
@@ -141,19 +188,32 @@ def _encryption_layout(stored: str) -> tuple[str, str] | None:
     return (parse_key_id(stored), _plaintext_suffix(stored)) if is_encrypted(stored) else None
 
 
-def _write(table: Table, changes: Sequence[_Change], connection: Connection) -> int:
+def _write(table: Table, rewrites: Sequence[_Rewrite], connection: Connection) -> int:
     """Write the values that are unlocked and unchanged, and return the count."""
-    key = list(table.primary_key)
-    rows = {
-        change.key: and_(*(column == value for column, value in zip(key, change.key, strict=True)))
-        for change in changes
-    }
-    columns = table.c[*sorted({change.column for change in changes})]
-    locking = select(*key, *columns).where(or_(*rows.values())).with_for_update(skip_locked=True)
-    locked = {tuple(row[column] for column in key): row for row in connection.execute(locking).mappings()}
-    valid = [change for change in changes if change.key in locked and locked[change.key][change.column] == change.old]
-    names = [column.name for column in key]
-    update_rows(
-        connection, table, ((dict(zip(names, row, strict=True)), {column: new}) for row, column, _, new in valid)
-    )
-    return len(valid)
+    locked = _lock_rows(connection, table, rewrites)
+    key_names = [column.name for column in table.primary_key]
+    changes: list[Change] = []
+    for rewrite in rewrites:
+        current = locked.get(rewrite.key)
+        if current is not None and current[rewrite.column] == rewrite.old:
+            match = dict(zip(key_names, rewrite.key, strict=True))
+            changes.append((match, {rewrite.column: rewrite.new}))
+    update_rows(connection, table, changes)
+    return len(changes)
+
+
+def _lock_rows(connection: Connection, table: Table, rewrites: Sequence[_Rewrite]) -> dict[tuple[Any, ...], Values]:
+    """Lock the rows to rewrite, unless they are already locked, and return them by primary key."""
+    key_columns = list(table.primary_key)
+    conditions: list[ColumnElement[bool]] = []
+    for key in dict.fromkeys(rewrite.key for rewrite in rewrites):
+        equalities = [column == value for column, value in zip(key_columns, key, strict=True)]
+        conditions.append(and_(*equalities))
+    names = sorted({rewrite.column for rewrite in rewrites})
+    query = select(*key_columns, *table.c[*names]).where(or_(*conditions)).with_for_update(skip_locked=True)
+
+    locked: dict[tuple[Any, ...], Values] = {}
+    for values in connection.execute(query).mappings():
+        key = tuple(values[column] for column in key_columns)
+        locked[key] = values
+    return locked
