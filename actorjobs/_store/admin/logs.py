@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -12,33 +13,54 @@ from actorjobs._codec.encryption import is_encrypted, missing_key_error, parse_k
 from actorjobs._model.claims import Settlement
 from actorjobs._model.logs import LogLine
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.bulk import fetch_among, update_rows
-from actorjobs._store.schema.columns import Values
+from actorjobs._store.schema.bulk import Change, fetch_among, update_rows
 from actorjobs._store.schema.tables import attempts, runs
+from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.corruption import read_json_column, sanitize_row
 
 MAX_LOGGED_ATTEMPTS: Final = 20
 
 
+@dataclass(frozen=True)
+class _LoggedAttempt(TypedRow):
+    run_id: str
+    number: int
+    ended_at: datetime
+    log: str | None
+
+
+@dataclass(frozen=True)
+class _ExcessLog(TypedRow):
+    """A run and its newest attempt whose log is over the limit, if any."""
+
+    run_id: str
+    number: int | None
+
+
+_LOGGED_ATTEMPTS: Final = _LoggedAttempt.select(attempts)
+
+
 def fetch_logs(context: StoreContext, connection: Connection, run_id: str) -> list[LogLine]:
     """Return the lines of a run's attempts, oldest first."""
     query = (
-        select(*attempts.c["run_id", "number", "ended_at", "log"])
-        .where(attempts.c.run_id == run_id, attempts.c.log.is_not(None))
+        _LOGGED_ATTEMPTS.where(attempts.c.run_id == run_id, attempts.c.log.is_not(None))
         .order_by(attempts.c.number.desc())
         .limit(MAX_LOGGED_ATTEMPTS)
     )
-    rows = context.fetch_all(connection, query)
-    return [line for row in reversed(rows) for line in _read_lines(sanitize_row(attempts, row)[0])]
+    lines: list[LogLine] = []
+    for stored in reversed(context.fetch_all(connection, query)):
+        values, _ = sanitize_row(attempts, stored)
+        lines += _read_lines(_LoggedAttempt.read(values))
+    return lines
 
 
-def _read_lines(row: Values) -> list[LogLine]:
-    number = row["number"]
-    stored: Any = read_json_column(row, "log", list, [])
+def _read_lines(attempt: _LoggedAttempt) -> list[LogLine]:
+    """Return the lines of an attempt, or one line that explains why they cannot be read."""
+    stored: Any = read_json_column({"log": attempt.log}, "log", list, [])
     try:
         return [
             LogLine(
-                attempt=number,
+                attempt=attempt.number,
                 at=datetime.fromtimestamp(at, UTC),
                 level=str(level),
                 logger=str(name),
@@ -48,9 +70,9 @@ def _read_lines(row: Values) -> list[LogLine]:
         ]
     except (TypeError, ValueError, OverflowError, OSError):
         message = "The stored log cannot be read."
-    if is_encrypted(row["log"]):
-        message = str(missing_key_error(parse_key_id(row["log"])))
-    return [LogLine(attempt=number, at=row["ended_at"], level="ERROR", logger="actorjobs", message=message)]
+    if attempt.log is not None and is_encrypted(attempt.log):
+        message = str(missing_key_error(parse_key_id(attempt.log)))
+    return [LogLine(attempt=attempt.number, at=attempt.ended_at, level="ERROR", logger="actorjobs", message=message)]
 
 
 class LogLimitHook:
@@ -62,7 +84,11 @@ class LogLimitHook:
     def apply(self, connection: Connection, settled: Sequence[Settlement]) -> Collection[str]:
         logged = select(attempts.c.number).where(attempts.c.run_id == runs.c.id, attempts.c.log.is_not(None))
         excess = logged.order_by(attempts.c.number.desc()).offset(MAX_LOGGED_ATTEMPTS).limit(1)
-        query = select(runs.c.id.label("run_id"), excess.label("number"))
-        rows = fetch_among(connection, query, runs.c.id, (settlement.claim.run_id for settlement in settled))
-        update_rows(connection, attempts, ((row, {"log": None}) for row in rows if row["number"] is not None))
+        query = _ExcessLog.select(runs, run_id=runs.c.id, number=excess.scalar_subquery())
+        run_ids = [settlement.claim.run_id for settlement in settled]
+        changes: list[Change] = []
+        for row in _ExcessLog.read_all(fetch_among(connection, query, runs.c.id, run_ids)):
+            if row.number is not None:
+                changes.append(({"run_id": row.run_id, "number": row.number}, {"log": None}))
+        update_rows(connection, attempts, changes)
         return ()
