@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import groupby
 from operator import itemgetter
 from typing import Any, Final, Literal, TypeAlias
@@ -41,6 +41,7 @@ from actorjobs._store.schema.tables import (
     streams,
     waits,
 )
+from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.cipher import ENCRYPTABLE
 from actorjobs._store.streams import read_segment
 from actorjobs._support.sequences import batched
@@ -88,7 +89,6 @@ _KEY_COLUMNS = {
     *("idempotency_key", "deduplication_key", "tags", "name", "key", "run_key"),
     *("steps.name", "steps.source", "waits.source", "messages.name", "messages.key"),
 }
-_SOURCE_COLUMNS = ("replay_of", "input_from", "parent")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,6 +116,43 @@ class DataLocation:
     source: str | None = None
     job: str | None = None
     state: str | None = None
+
+
+@dataclass(frozen=True)
+class _RunRow(TypedRow):
+    """The columns that a search reads from a run, besides the searched columns."""
+
+    id: str
+    job: str
+    state: str
+    has_stream: bool | None
+    replay_of: str | None
+    input_from: str | None
+    parent: str | None
+
+    @property
+    def sources(self) -> dict[str, str]:
+        """The IDs of the runs that this run derives from, by column, in order of precedence."""
+        links = {"replay_of": self.replay_of, "input_from": self.input_from, "parent": self.parent}
+        return {column: run_id for column, run_id in links.items() if run_id is not None}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Record:
+    """A stored record of any kind, with the texts to search."""
+
+    kind: Kind
+    id: int | str
+    tenant: object
+    texts: Texts
+    run: _RunRow | None
+
+    def to_location(self, columns: Iterable[str], source: str | None = None) -> DataLocation:
+        found_in = tuple(dict.fromkeys(columns))
+        location = DataLocation(kind=self.kind, id=str(self.id), found_in=found_in)
+        if self.run is None:
+            return location
+        return replace(location, source=source, job=self.run.job, state=self.run.state)
 
 
 @dataclass(kw_only=True)
@@ -146,51 +183,63 @@ class Search:
         # A key such as `welcome-ada@example.com` matches `ada@example.com`, unless the
         # other columns show that `welcome-ada@example.com` is itself the address.
         if columns or all(name in _KEY_COLUMNS for name, _ in candidates):
-            columns += [
-                name for name, text in candidates if name in _KEY_COLUMNS and self.subject.appears_in(text, is_key=True)
-            ]
+            for name, text in candidates:
+                if name in _KEY_COLUMNS and self.subject.appears_in(text, is_key=True):
+                    columns.append(name)
         return list(dict.fromkeys(columns))
 
-    def collect_matches(self, kind: Kind, row: Values, texts: Texts) -> None:
-        """Add the row to `locations` or `similar` if it matches."""
-        key = str(row[SEARCHED_COLUMNS[kind][0].name])
-        columns = self.columns_in(texts)
-        run_fields: dict[str, Any] = {}
-        if kind == "run":
-            source_column = self._trace_source(row, dict(texts).get("payload"), in_payload="payload" in columns)
-            run_fields = {"job": row["job"], "state": row["state"], "source": source_column and row[source_column]}
-            columns += [source_column] if source_column else []
-        elif kind == "batch":
-            calls = [
-                name for name, text in texts if name in CALLBACK_COLUMNS and self.remaining_callbacks(text) is not None
-            ]
-            columns = list(dict.fromkeys(columns + calls))
-        if columns:
-            self.locations[kind, key] = DataLocation(kind=kind, id=key, found_in=tuple(columns), **run_fields)
-            self.similar.pop((kind, key), None)
-        elif candidates := [name for name, text in texts if self.subject.may_appear_in(text, only_distinct=True)]:
-            self.similar[kind, key] = DataLocation(
-                kind=kind, id=key, found_in=tuple(dict.fromkeys(candidates)), **run_fields
-            )
+    def collect_matches(self, record: _Record) -> None:
+        """Add the record to `locations` or `similar` if it matches."""
+        columns = self.columns_in(record.texts)
+        source = None
+        if record.run is not None:
+            payload = dict(record.texts).get("payload")
+            source_column = self._trace_source(record.run, payload, in_payload="payload" in columns)
+            if source_column is not None:
+                columns.append(source_column)
+                source = record.run.sources[source_column]
+        elif record.kind == "batch":
+            for name, text in record.texts:
+                if name in CALLBACK_COLUMNS and self.remaining_callbacks(text) is not None:
+                    columns.append(name)
 
-    def _trace_source(self, row: Values, payload: str | None, *, in_payload: bool) -> str | None:
+        key = (record.kind, str(record.id))
+        if columns:
+            self.locations[key] = record.to_location(columns, source)
+            self.similar.pop(key, None)
+            return
+        candidates = [name for name, text in record.texts if self.subject.may_appear_in(text, only_distinct=True)]
+        if candidates:
+            self.similar[key] = record.to_location(candidates)
+
+    def _trace_source(self, run: _RunRow, payload: str | None, *, in_payload: bool) -> str | None:
         """Record whether the run belongs to the subject.
 
         Returns:
             The column that links the run to another run of the subject, if any.
         """
-        for name in _SOURCE_COLUMNS:
-            if row[name] is not None and row[name] > row["id"]:
-                self.unseen_sources.setdefault(row[name], row["id"])
-        source_column = next((name for name in _SOURCE_COLUMNS if row[name] in self.subject_runs), None)
-        owns = self.subject.owns(try_parse_json(payload)) if source_column or in_payload else None
+        source_column = None
+        for column, source in run.sources.items():
+            if source > run.id:
+                self.unseen_sources.setdefault(source, run.id)
+            if source_column is None and source in self.subject_runs:
+                source_column = column
+        if source_column is None and not in_payload:
+            return None
+
+        owns = self.subject.owns(try_parse_json(payload))
         # A replay stays linked even if its payload names a different subject, because
         # the replay may merely have corrected the email address.
         if owns is False and source_column != "replay_of":
             source_column = None
-        if owns or source_column:
-            self.subject_runs.add(row["id"])
+        if owns or source_column is not None:
+            self.subject_runs.add(run.id)
         return source_column
+
+    def find_runs_to_reread(self) -> list[str]:
+        """Return the IDs of the runs that were read before their source, which belongs to the subject."""
+        sources = self.subject_runs & self.unseen_sources.keys()
+        return [self.unseen_sources[source] for source in sources]
 
     def remaining_callbacks(self, text: str) -> list[Any] | None:
         """Return a batch's callbacks, excluding those that concern the subject.
@@ -205,10 +254,10 @@ class Search:
         return remaining if len(remaining) < len(envelopes) else None
 
     def _is_subject_callback(self, envelope: Mapping[str, Any]) -> bool:
-        is_child = (
-            str(envelope.get("parent")) in self.subject_runs and self.subject.owns(envelope.get("payload")) is not False
-        )
-        return is_child or self.subject.appears_in(orjson.dumps(envelope).decode())
+        is_child = str(envelope.get("parent")) in self.subject_runs
+        if is_child and self.subject.owns(envelope.get("payload")) is not False:
+            return True
+        return self.subject.appears_in(orjson.dumps(envelope).decode())
 
 
 class PrivacyStore(Repository):
@@ -218,9 +267,7 @@ class PrivacyStore(Repository):
         """Scan the whole namespace, or only the records of the search's tenant."""
         for kind in SEARCHED_COLUMNS:
             await self._scan(search, kind, true())
-            while restart_ids := [
-                search.unseen_sources[run_id] for run_id in search.subject_runs & search.unseen_sources.keys()
-            ]:
+            while restart_ids := search.find_runs_to_reread():
                 count_before = len(search.subject_runs)
                 await self._scan(search, "run", runs.c.id >= min(restart_ids))
                 if len(search.subject_runs) == count_before:
@@ -228,52 +275,72 @@ class PrivacyStore(Repository):
             search.unseen_sources.clear()
 
     async def _scan(self, search: Search, kind: Kind, start: ColumnElement[bool]) -> None:
-        key = SEARCHED_COLUMNS[kind][0]
+        key, _ = SEARCHED_COLUMNS[kind]
         while page := await self._read_page(kind, start):
-            for row, texts in page:
-                if search.tenant is None or search.tenant == _get_tenant(row, texts):
-                    search.collect_matches(kind, row, texts)
-            start = key > page[-1][0][key.name]
+            for record in page:
+                if search.tenant is None or search.tenant == record.tenant:
+                    search.collect_matches(record)
+            start = key > page[-1].id
 
     @reads
-    def _read_page(self, connection: Connection, kind: Kind, start: ColumnElement[bool]) -> list[tuple[Values, Texts]]:
+    def _read_page(self, connection: Connection, kind: Kind, start: ColumnElement[bool]) -> list[_Record]:
         return self._read(connection, kind, start)
 
     def _read(
         self, connection: Connection, kind: Kind, *conditions: ColumnElement[bool], lock: bool = False
-    ) -> list[tuple[Values, Texts]]:
-        """Read the first page of rows that meet the conditions, with their texts."""
-        key, names = SEARCHED_COLUMNS[kind]
+    ) -> list[_Record]:
+        """Read the first page of records that meet the conditions."""
+        key, searched = SEARCHED_COLUMNS[kind]
         table = key.table
-        extra_names = ("job", "state", "has_stream", *_SOURCE_COLUMNS) if kind == "run" else ()
-        columns = [table.c[name] for name in dict.fromkeys((key.name, *names, *extra_names))]
-        query = (
-            select(*columns)
-            .where(table.c.namespace == self._context.namespace, *conditions)
-            .order_by(key)
-            .limit(PAGE_SIZE)
-        )
+        names = [key.name, *searched]
+        if kind == "run":
+            names += _RunRow.field_names()
+        columns = [table.c[name] for name in dict.fromkeys(names)]
+        query = select(*columns).where(table.c.namespace == self._context.namespace, *conditions)
+        query = query.order_by(key).limit(PAGE_SIZE)
         if kind == "message":
             query = query.where(messages.c.recipient_id == NO_RECIPIENT)
-        rows = self._context.fetch_all(connection, query.with_for_update() if lock else query)
-        related_texts = defaultdict[str, list[tuple[str, str]]](list)
-        for related_table, related_names in RUN_DETAIL_COLUMNS.items() if kind == "run" and rows else ():
-            # A message's ciphertext is bound to its own ID rather than to its run's.
-            run_id, *owner = messages.c["recipient_id", "id"] if related_table is messages else [related_table.c.run_id]
-            query = select(run_id, *owner, *related_table.c[*related_names]).where(
-                among(run_id, [row["id"] for row in rows])
-            )
-            for row in self._context.fetch_all(connection, query):
-                related_texts[row[run_id.name]] += self._extract_texts(
-                    row, related_names, f"{related_table.name.removeprefix('actorjobs_')}."
-                )
-        streamed = [row["id"] for row in rows if row.get("has_stream")]
+        if lock:
+            query = query.with_for_update()
+        rows = self._context.fetch_all(connection, query)
+
+        details: Mapping[str, Texts] = {}
+        if kind == "run" and rows:
+            details = self._read_run_details(connection, _RunRow.read_all(rows))
+
+        records: list[_Record] = []
+        for values in rows:
+            texts = list(self._extract_texts(values, searched))
+            run = None
+            if kind == "run":
+                run = _RunRow.read(values)
+                texts += details.get(run.id, ())
+            records.append(_Record(kind=kind, id=values[key.name], tenant=_get_tenant(values), texts=texts, run=run))
+        return records
+
+    def _read_run_details(self, connection: Connection, rows: Sequence[_RunRow]) -> Mapping[str, Texts]:
+        """Return the texts in the tables that belong to these runs, by run ID."""
+        texts = defaultdict[str, list[tuple[str, str]]](list)
+        run_ids = [run.id for run in rows]
+        for table, names in RUN_DETAIL_COLUMNS.items():
+            if table is messages:
+                run_column = messages.c.recipient_id
+                # A message's ciphertext is bound to its own ID rather than to its run's.
+                query = select(run_column, messages.c.id, *table.c[*names])
+            else:
+                run_column = table.c.run_id
+                query = select(run_column, *table.c[*names])
+            prefix = table.name.removeprefix("actorjobs_") + "."
+            for values in self._context.fetch_all(connection, query.where(among(run_column, run_ids))):
+                texts[values[run_column.name]] += self._extract_texts(values, names, prefix)
+
+        streamed = [run.id for run in rows if run.has_stream]
         for page in batched(streamed, STREAMS_PER_QUERY):
             query = select(streams).where(among(streams.c.run_id, page))
             segments = self._context.fetch_all(connection, query.order_by(*streams.primary_key))
-            for owner_id, group in groupby(segments, itemgetter("run_id")):
-                related_texts[owner_id] += [("streams.value", text) for text in self._read_stream(group)]
-        return [(row, [*self._extract_texts(row, names), *related_texts[row[key.name]]]) for row in rows]
+            for run_id, group in groupby(segments, itemgetter("run_id")):
+                texts[run_id] += [("streams.value", text) for text in self._read_stream(group)]
+        return texts
 
     def _read_stream(self, rows: Iterable[Values]) -> Iterator[str]:
         """Yield a stream's values, including retracted ones, both as written and concatenated."""
@@ -292,19 +359,22 @@ class PrivacyStore(Repository):
     def _extract_texts(self, row: Values, names: Sequence[str], prefix: str = "") -> Iterator[tuple[str, str]]:
         """Yield the texts of these columns. All searched text passes through here."""
         for name in names:
-            if row[name]:
-                text = str(row[name])
-                if name in ENCRYPTABLE:
-                    # Without this check, undecryptable data would be reported as
-                    # absent.
-                    check_decrypted(text)
-                yield prefix + name, _strip_principal(text) if name == "detail" else text
+            if not row[name]:
+                continue
+            text = str(row[name])
+            if name in ENCRYPTABLE:
+                # Without this check, undecryptable data would be reported as absent.
+                check_decrypted(text)
+            if name == "detail":
+                text = _strip_principal(text)
+            yield prefix + name, text
 
     @reads
     def texts(self, connection: Connection, location: DataLocation) -> Texts:
         """Return the texts of a record, or nothing if it has been deleted."""
-        is_record = SEARCHED_COLUMNS[location.kind][0] == _parse_id(location)
-        return [pair for _, texts in self._read(connection, location.kind, is_record) for pair in texts]
+        key, _ = SEARCHED_COLUMNS[location.kind]
+        records = self._read(connection, location.kind, key == _parse_id(location))
+        return [pair for record in records for pair in record.texts]
 
     @writes
     def erase(self, connection: Connection, search: Search, locations: Sequence[DataLocation]) -> None:
@@ -313,32 +383,40 @@ class PrivacyStore(Repository):
             ids = [_parse_id(location) for location in locations if location.kind == kind]
             deleted: list[Values] = []
             changes: list[Change] = []
-            pages = batched(ids, PAGE_SIZE)
-            for row, texts in (
-                item for page in pages for item in self._read(connection, kind, key.in_(page), lock=True)
-            ):
-                identity = {"namespace": self._context.namespace, key.name: row[key.name]}
-                match = {column.name: identity[column.name] for column in key.table.primary_key}
-                values = self._build_erasure(search, kind, row[key.name], texts)
-                if values is None:
-                    deleted.append(match)
-                else:
-                    changes.append((match, values))
+            for page in batched(ids, PAGE_SIZE):
+                for record in self._read(connection, kind, key.in_(page), lock=True):
+                    identity = {"namespace": self._context.namespace, key.name: record.id}
+                    match = {column.name: identity[column.name] for column in key.table.primary_key}
+                    values = self._build_erasure(search, record)
+                    if values is None:
+                        deleted.append(match)
+                    else:
+                        changes.append((match, values))
             delete_rows(connection, key.table, deleted)
             update_rows(connection, key.table, changes)
 
-    def _build_erasure(self, search: Search, kind: Kind, record_id: str, texts: Texts) -> Values | None:
+    def _build_erasure(self, search: Search, record: _Record) -> Values | None:
         """Return the values that remove the subject from a record, or `None` to delete it."""
-        columns = search.columns_in(texts)
-        if kind in ("operation", "message") or (kind != "batch" and {"name", "envelope"}.intersection(columns)):
+        if record.kind in ("operation", "message"):
             return None
+        columns = search.columns_in(record.texts)
+        if record.kind == "batch":
+            return self._build_batch_erasure(search, record, columns)
+        if "name" in columns or "envelope" in columns:
+            return None
+        return dict.fromkeys(columns, ERASED)
+
+    def _build_batch_erasure(self, search: Search, batch: _Record, columns: Sequence[str]) -> Values:
+        """Return the values that overwrite a batch's matching columns and drop the subject's callbacks."""
         # Include the ID, because a batch's tenant, name and key must be unique together.
-        replacement = f"{ERASED} {record_id}" if kind == "batch" else ERASED
-        values = {name: replacement for name in columns if name not in CALLBACK_COLUMNS}
-        for name, text in texts:
-            if name in CALLBACK_COLUMNS and (remaining := search.remaining_callbacks(text)) is not None:
+        values = {name: f"{ERASED} {batch.id}" for name in columns if name not in CALLBACK_COLUMNS}
+        for name, text in batch.texts:
+            if name not in CALLBACK_COLUMNS:
+                continue
+            remaining = search.remaining_callbacks(text)
+            if remaining is not None:
                 calls = orjson.dumps(remaining).decode()
-                values[name] = self._context.cipher.encrypt_calls(callback_jobs(calls), record_id, calls)
+                values[name] = self._context.cipher.encrypt_calls(callback_jobs(calls), str(batch.id), calls)
         return values
 
     async def erase_in_audit_log(self, locations: Collection[DataLocation]) -> str | None:
@@ -367,12 +445,18 @@ def _parse_id(location: DataLocation) -> int | str:
     return int(location.id) if location.kind in ("operation", "audit entry") else location.id
 
 
-def _get_tenant(row: Values, texts: Texts) -> object:
-    envelope: Any = try_parse_json(dict(texts)["envelope"]) if row.get("envelope") else None
-    return envelope.get("tenant") if hasattr(envelope, "get") else row.get("tenant")
+def _get_tenant(values: Values) -> object:
+    """Return the tenant of a record. A schedule keeps its tenant in its envelope."""
+    if values.get("envelope"):
+        envelope: Any = try_parse_json(str(values["envelope"]))
+        if hasattr(envelope, "get"):
+            return envelope.get("tenant")
+    return values.get("tenant")
 
 
 def _strip_principal(detail: str) -> str:
     """Remove `by` from an event, since the principal is not the run's data subject."""
     parsed: Any = try_parse_json(detail)
-    return orjson.dumps({**parsed, "by": None}).decode() if hasattr(parsed, "get") else detail
+    if not hasattr(parsed, "get"):
+        return detail
+    return orjson.dumps({**parsed, "by": None}).decode()
