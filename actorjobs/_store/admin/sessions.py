@@ -24,8 +24,9 @@ class SessionStore(Repository):
         digests = select(sessions.c.digest).where(sessions.c.namespace == self._context.namespace)
         newest = connection.scalars(digests.where(sessions.c.name == name).order_by(sessions.c.ends_at.desc())).all()
         expired = connection.scalars(digests.where(sessions.c.ends_at <= now)).all()
-        # Delete by primary key, because MySQL would otherwise lock all rows.
-        if stale := {*expired, *newest[MAX_SESSIONS - 1 :]}:
+        stale = {*expired, *newest[MAX_SESSIONS - 1 :]}
+        if stale:
+            # Delete by primary key, because MySQL would otherwise lock all rows.
             connection.execute(delete(sessions).where(sessions.c.digest.in_(stale)))
         row = {"digest": digest, "name": name, "token_mac": token_mac, "ends_at": now + lifetime}
         connection.execute(insert(sessions).values(namespace=self._context.namespace, **row))
@@ -39,7 +40,10 @@ class SessionStore(Repository):
             sessions.c.ends_at > self._context.now(connection),
         )
         row = connection.execute(query).first()
-        return None if row is None else (str(row.name), str(row.token_mac))
+        if row is None:
+            return None
+        name, token_mac = row
+        return str(name), str(token_mac)
 
     @writes
     def end(self, connection: Connection, digest: str) -> None:
