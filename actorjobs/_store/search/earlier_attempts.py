@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from datetime import datetime, timedelta
+from typing import Any
 
-from sqlalchemy import Connection, Executable, case, func, select
+from sqlalchemy import ColumnElement, Connection, Executable, case, func, select
 
 from actorjobs._model.claims import Claim, PreviousAttempt
 from actorjobs._model.run import HistoryEntry, Outcome, RunState, parse_trace_id
@@ -13,12 +15,38 @@ from actorjobs._store.context import Repository, reads
 from actorjobs._store.records import Snoozes
 from actorjobs._store.schema.columns import among, epoch_micros
 from actorjobs._store.schema.tables import attempts, events, runs
+from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.search.history import fetch_manual_retries
 from actorjobs._store.sql.corruption import sanitize_row
 
+
+@dataclass(frozen=True)
+class _PreviousRow(TypedRow):
+    run_id: str
+    number: int
+    outcome: str
+    trace_id: str | None
+    span_id: str | None
+
+
+@dataclass(frozen=True)
+class _SnoozeRow(TypedRow):
+    total: int
+    last_at: datetime | None
+    last_attempt_ended_at: datetime | None
+
+    def to_snoozes(self) -> Snoozes:
+        return Snoozes(self.total, self.last_at, self.last_attempt_ended_at)
+
+
+@dataclass(frozen=True)
+class _RunSnoozeRow(_SnoozeRow):
+    run_id: str
+
+
 _OF_RUN = attempts.c.run_id == runs.c.id
 _PREVIOUS = (
-    select(*attempts.c["run_id", "number", "outcome", "trace_id", "span_id"])
+    _PreviousRow.select(attempts)
     .join_from(attempts, runs, _OF_RUN & (attempts.c.number == runs.c.attempt - 1))
     .where(among(runs.c.id))
 )
@@ -27,7 +55,13 @@ _LAST_OUTCOME = select(attempts.c.outcome).where(_OF_RUN, _HAS_STARTED).order_by
 _RESTARTED = select(runs.c.id).where(among(runs.c.id), _LAST_OUTCOME.scalar_subquery() == Outcome.INTERRUPTED.value)
 # A snooze with an error is a postponement by the worker.
 _SNOOZED_AT = case(((attempts.c.outcome == Outcome.SNOOZED.value) & attempts.c.error.is_(None), attempts.c.ended_at))
-_SNOOZES = select(func.count(_SNOOZED_AT), func.max(_SNOOZED_AT), func.max(attempts.c.ended_at))
+_SNOOZE_AGGREGATES: Mapping[str, ColumnElement[Any]] = {
+    "total": func.count(_SNOOZED_AT),
+    "last_at": func.max(_SNOOZED_AT),
+    "last_attempt_ended_at": func.max(attempts.c.ended_at),
+}
+_SNOOZES = _SnoozeRow.select(attempts, **_SNOOZE_AGGREGATES)
+_SNOOZES_PER_RUN = _RunSnoozeRow.select(attempts, **_SNOOZE_AGGREGATES).group_by(attempts.c.run_id)
 
 
 def _build_retry_times() -> Executable:
@@ -70,15 +104,17 @@ class EarlierAttempts(Repository):
     @reads
     def find_previous(self, connection: Connection, claims: Sequence[Claim]) -> Sequence[PreviousAttempt | None]:
         """Return the attempt before each claim."""
-        rows = connection.execute(_PREVIOUS, {"ids": [claim.run_id for claim in claims]}).mappings()
-        by_attempt = {(row["run_id"], row["number"]): sanitize_row(attempts, row)[0] for row in rows}
+        run_ids = [claim.run_id for claim in claims]
+        stored = connection.execute(_PREVIOUS, {"ids": run_ids}).mappings()
+        rows = _PreviousRow.read_all(sanitize_row(attempts, values)[0] for values in stored)
+        by_attempt = {(row.run_id, row.number): row for row in rows}
 
         def find(claim: Claim) -> PreviousAttempt | None:
             row = by_attempt.get((claim.run_id, claim.attempt - 1))
             if row is None:
                 return None
-            trace_id = row["trace_id"] or parse_trace_id(claim.traceparent)
-            return PreviousAttempt(Outcome(row["outcome"]), trace_id, row["span_id"])
+            trace_id = row.trace_id or parse_trace_id(claim.traceparent)
+            return PreviousAttempt(Outcome(row.outcome), trace_id, row.span_id)
 
         return [find(claim) for claim in claims]
 
@@ -108,9 +144,9 @@ class EarlierAttempts(Repository):
     @reads
     def count_snoozes(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Snoozes]:
         """Summarize the snoozes of each run's handler."""
-        query = _SNOOZES.add_columns(attempts.c.run_id).where(among(attempts.c.run_id, run_ids))
-        rows = connection.execute(query.group_by(attempts.c.run_id))
-        found = {run_id: Snoozes(total, last_at, ended_at) for total, last_at, ended_at, run_id in rows}
+        query = _SNOOZES_PER_RUN.where(among(attempts.c.run_id, run_ids))
+        rows = _RunSnoozeRow.read_all(connection.execute(query).mappings())
+        found = {row.run_id: row.to_snoozes() for row in rows}
         return [found.get(run_id, Snoozes()) for run_id in run_ids]
 
     @reads
@@ -118,4 +154,5 @@ class EarlierAttempts(Repository):
         """Summarize a run's snoozes before the attempt that was running at a time."""
         of_run = attempts.c.run_id == run_id
         number = connection.scalar(select(func.max(attempts.c.number)).where(of_run, attempts.c.started_at <= at))
-        return Snoozes(*connection.execute(_SNOOZES.where(of_run, attempts.c.number < (number or 0))).one())
+        query = _SNOOZES.where(of_run, attempts.c.number < (number or 0))
+        return _SnoozeRow.read(connection.execute(query).mappings().one()).to_snoozes()
