@@ -25,13 +25,16 @@ FAILING = (RunState.DEAD_LETTERED, RunState.RETRYING)
 
 def with_implied_states(where: RunFilter) -> RunFilter:
     """Restrict a filter on error groups to the failing runs, unless it names other states."""
-    return replace(where, state=FAILING) if where.error is not None and where.state is None else where
+    if where.error is not None and where.state is None:
+        return replace(where, state=FAILING)
+    return where
 
 
 def build_condition(context: StoreContext, where: RunFilter) -> ColumnElement[bool]:
     """Build the condition for the matching runs of this namespace."""
-    texts = [where.tag, where.search, where.parent, where.batch]
-    texts += [where.worker, where.idempotency_key, *(where.payload or {}), *(where.payload or {}).values()]
+    texts = [where.tag, where.search, where.parent, where.batch, where.worker, where.idempotency_key]
+    if where.payload:
+        texts += [*where.payload.keys(), *where.payload.values()]
     if any(unstorable(text) for text in texts if text is not None):
         return false()
     columns = _match_columns(context, with_implied_states(where))
@@ -116,18 +119,24 @@ def _matches_term(dialect: Dialect, term: Term) -> ColumnElement[bool]:
     for text in spellings(term.text):
         quoted = escape_json(text)
         contains = dialect.mentions
-        conditions += [_in_payload(dialect, contains, quoted), contains(runs.c.job, text)]
-        conditions += [and_(contains(runs.c.idempotency_key, text), is_user_key), contains(runs.c.tags, quoted)]
-        parts = (dialect.json_text(attempts.c.error, [name]) for name in ("name", "message"))
+        conditions += [
+            _in_payload(dialect, contains, quoted),
+            contains(runs.c.job, text),
+            and_(contains(runs.c.idempotency_key, text), is_user_key),
+            contains(runs.c.tags, quoted),
+        ]
+        in_name = contains(dialect.json_text(attempts.c.error, ["name"]), text)
+        in_message = contains(dialect.json_text(attempts.c.error, ["message"]), text)
         # Parsing JSON is slow, so first test the raw text, which includes the
         # traceback.
-        error_conditions.append(
-            and_(contains(attempts.c.error, quoted), or_(*(contains(part, text) for part in parts)))
-        )
+        error_conditions.append(and_(contains(attempts.c.error, quoted), or_(in_name, in_message)))
     if term.is_field:
         conditions += [_in_payload(dialect, dialect.contains, text) for text in field_texts(term)]
     if term.run_id is not None:
-        conditions.append((has_short_id if is_short_id(term.run_id) else id_ends_with)(runs.c.id, term.run_id))
+        if is_short_id(term.run_id):
+            conditions.append(has_short_id(runs.c.id, term.run_id))
+        else:
+            conditions.append(id_ends_with(runs.c.id, term.run_id))
     last_error = select(or_(*error_conditions)).where(attempts.c.run_id == runs.c.id, attempts.c.error.is_not(None))
     last_error = last_error.order_by(attempts.c.number.desc()).limit(1).correlate(runs)
     # Most runs have never failed, so avoid reading their attempts.
