@@ -81,6 +81,16 @@ class _Path(NamedTuple):
     """The parts of the index that are each in ID order, if there are several."""
 
 
+class _Group(NamedTuple):
+    """The number of runs that share the values of `COUNTED_COLUMNS`."""
+
+    state: str
+    queue: str
+    job: str
+    tenant: str
+    total: int
+
+
 def _seek(column: ColumnElement[Any], values: Sequence[str], *conditions: ColumnElement[Any]) -> _Path:
     """Build the path through an index in which `column` precedes the ID."""
     if len(values) == 1:
@@ -123,14 +133,16 @@ class Scan:
         """Return the IDs that follow the cursor, and the next cursor."""
         results: list[str] = []
         last = await self._search(self._load_ids, lambda: limit + 1 - len(results), results.extend, cursor, None)
-        return results[:limit], results[limit - 1] if len(results) > limit else last
+        if len(results) > limit:
+            return results[:limit], results[limit - 1]
+        return results, last
 
     async def counts(self, *, limit: int, seconds: float | None = None) -> RunCounts:
         """Count the first `limit` matching runs."""
-        groups: list[Any] = []
+        groups: list[_Group] = []
 
         def remaining() -> int:
-            return limit - sum(int(group[-1]) for group in groups)
+            return limit - sum(group.total for group in groups)
 
         last = await self._search(self._count_groups, remaining, groups.extend, None, seconds)
         return sum_groups(groups, is_exact=last is None and remaining() > 0)
@@ -180,15 +192,18 @@ class Scan:
             except ValueRejected:
                 # A payload condition hit a row that is not valid JSON. Halve the window
                 # until the row is isolated, then skip it.
-                if few_ids is None and size == 1 and (cursor := await self._next_id(cursor)) is None:
-                    return None
+                if few_ids is None and size == 1:
+                    cursor = await self._next_id(cursor)
+                    if cursor is None:
+                        return None
                 few_ids = None
                 size = max(size // 2, 1)
                 continue
             keep(results)
             window_seconds = time.monotonic() - window_started
             # Skipping takes a while too, so it is not worth trying for a short gap.
-            if may_skip and cursor is not None and not results and time.monotonic() - started >= timeout / 4:
+            is_long_gap = not results and time.monotonic() - started >= timeout / 4
+            if may_skip and cursor is not None and is_long_gap:
                 may_skip = False
                 cursor = await self._skip_other_states(cursor)
             time_left = timeout - (time.monotonic() - started)
@@ -211,10 +226,13 @@ class Scan:
 
         def work(connection: Connection) -> tuple[Sequence[T], str | None]:
             lowest, highest, count = connection.execute(bounds).one()
+            if count == 0:
+                return (), None
             # With both bounds fixed, any index that the planner picks is fast enough.
-            results = read(connection, remaining, *conditions, runs.c.id.between(lowest, highest)) if count else ()
-            last = highest if self._oldest_first else lowest
-            return results, last if count == size else None
+            results = read(connection, remaining, *conditions, runs.c.id.between(lowest, highest))
+            if count < size:
+                return results, None
+            return results, highest if self._oldest_first else lowest
 
         return await self._context.requests.read(work)
 
@@ -256,7 +274,8 @@ class Scan:
         where = self._where
         read = self._context.requests.read
         paths = [self._path] if self._path.conditions else []
-        if tenants := indexed_tenants(where):
+        tenants = indexed_tenants(where)
+        if tenants:
             paths.append(_seek(runs.c.tenant, tenants, as_indexed(HAS_TENANT_SQL)))
         jobs, prefixes = expand_jobs(where.job)
         if not prefixes and _can_seek(jobs) and JOB_INDEX in await read(list_indexes):
@@ -281,8 +300,11 @@ class Scan:
         states = self._where.state
         if states is None or self._path.conditions:
             return ()
-        conditions: list[Any] = [as_indexed(RUNNING_SQL)] if RunState.RUNNING in states else []
-        conditions += [as_indexed(WAITING_SQL)] if WAITING.intersection(states) else []
+        conditions: list[Any] = []
+        if RunState.RUNNING in states:
+            conditions.append(as_indexed(RUNNING_SQL))
+        if WAITING.intersection(states):
+            conditions.append(as_indexed(WAITING_SQL))
         for state in TERMINAL.intersection(states):
             indexes = SUCCEEDED_INDEXES if state is RunState.SUCCEEDED else (LISTED_SQL,)
             conditions += [and_(as_indexed(index), runs.c.state == state.value) for index in indexes]
@@ -307,9 +329,13 @@ class Scan:
         numbers = [UUID(run_id).int for run_id, count in rows if count]
         if not numbers:
             return None
+        # A cursor is exclusive, so it stops one short of the run, and it never moves back.
+        current = UUID(cursor).int
         if self._oldest_first:
-            return str(UUID(int=max(min(numbers) - 1, UUID(cursor).int)))
-        return str(UUID(int=min(max(numbers) + 1, UUID(cursor).int)))
+            before_oldest = min(numbers) - 1
+            return str(UUID(int=max(before_oldest, current)))
+        after_newest = max(numbers) + 1
+        return str(UUID(int=min(after_newest, current)))
 
     async def _load_few_ids(self) -> Sequence[str] | None:
         """Return the IDs of all runs that may be in the filter's states.
@@ -333,7 +359,10 @@ class Scan:
     async def _read_ids(self, read: Read[T], ids: Sequence[str], after: str | None, remaining: int) -> Sequence[T]:
         """Read the results for these IDs, which must already be sorted."""
         if after is not None:
-            ids = [run_id for run_id in ids if (run_id > after if self._oldest_first else run_id < after)]
+            if self._oldest_first:
+                ids = [run_id for run_id in ids if run_id > after]
+            else:
+                ids = [run_id for run_id in ids if run_id < after]
 
         def work(connection: Connection) -> list[T]:
             results: list[T] = []
@@ -354,23 +383,34 @@ class Scan:
         query = self._runs.where(*conditions, self._matches).order_by(self._order).limit(remaining)
         return self._context.fetch_runs(connection, query)
 
-    def _count_groups(self, connection: Connection, remaining: int, *conditions: ColumnElement[Any]) -> Sequence[Any]:
+    def _count_groups(self, connection: Connection, remaining: int, *conditions: ColumnElement[Any]) -> list[_Group]:
         """Count the first `remaining` runs, grouped by the counted columns."""
         columns = [runs.c[name] for name in COUNTED_COLUMNS]
         first = select(*columns).where(*conditions, self._matches).order_by(self._order).limit(remaining).subquery()
-        return connection.execute(select(*first.c, func.count()).group_by(*first.c)).all()
+        query = select(*first.c, func.count()).group_by(*first.c)
+        return [_Group._make(row) for row in connection.execute(query)]
 
 
 def sum_groups(groups: Sequence[Any], *, is_exact: bool, states: Iterable[RunState] = ()) -> RunCounts:
     """Add up rows of `COUNTED_COLUMNS` and a count. `states` are listed even if they have no runs."""
-    counters = [Counter[str]() for _ in COUNTED_COLUMNS]
-    counters[0].update({state.value: 0 for state in states})
-    for *names, number in groups:
-        for counter, name in zip(counters, names, strict=True):
-            counter[name] += number
-    by_state, queues, jobs, tenants = (dict(counter.most_common()) for counter in counters)
-    tenants.pop("", None)
-    return RunCounts(states=by_state, queues=queues, jobs=jobs, tenants=tenants, is_exact=is_exact)
+    by_state = Counter({state.value: 0 for state in states})
+    by_queue = Counter[str]()
+    by_job = Counter[str]()
+    by_tenant = Counter[str]()
+    for row in groups:
+        group = _Group._make(row)
+        by_state[group.state] += group.total
+        by_queue[group.queue] += group.total
+        by_job[group.job] += group.total
+        if group.tenant != "":
+            by_tenant[group.tenant] += group.total
+    return RunCounts(
+        states=dict(by_state.most_common()),
+        queues=dict(by_queue.most_common()),
+        jobs=dict(by_job.most_common()),
+        tenants=dict(by_tenant.most_common()),
+        is_exact=is_exact,
+    )
 
 
 def indexed_tenants(where: RunFilter) -> Sequence[str]:
@@ -380,7 +420,9 @@ def indexed_tenants(where: RunFilter) -> Sequence[str]:
 
 
 def _can_seek(names: Sequence[str]) -> bool:
-    return 0 < len(names) <= MAX_RANGES and all(name and not unstorable(name) for name in names)
+    if not names or len(names) > MAX_RANGES:
+        return False
+    return all(name and not unstorable(name) for name in names)
 
 
 def _count_up_to(limit: int, *conditions: ColumnElement[Any]) -> ColumnElement[int]:
