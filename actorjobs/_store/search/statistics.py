@@ -15,6 +15,7 @@ from sqlalchemy import Connection, select
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.records import AttemptStats
 from actorjobs._store.reports import BacklogSample
+from actorjobs._store.schema.columns import Values
 from actorjobs._store.schema.tables import BUCKET_COLUMNS, DURATION_BUCKETS, OUTCOME_COLUMNS, backlog, statistics
 from actorjobs._store.sql.corruption import sanitize_row
 
@@ -31,13 +32,12 @@ class Statistics(Repository):
     def add(self, connection: Connection, stats: Mapping[tuple[str, str], AttemptStats]) -> None:
         """Add counts, keyed by queue and job, to the current minute and hour."""
         now = self._context.now(connection)
-        rows = [
-            {"namespace": self._context.namespace, "span": span, "at": floor(now, span), "queue": queue, "job": job}
-            | _to_columns(counts)
-            for span in STATISTICS_RETENTION
+        rows: list[Values] = []
+        for span in STATISTICS_RETENTION:
+            period = {"namespace": self._context.namespace, "span": span, "at": floor(now, span)}
             # A consistent order prevents deadlocks between workers.
-            for (queue, job), counts in sorted(stats.items())
-        ]
+            for (queue, job), counts in sorted(stats.items()):
+                rows.append({**period, "queue": queue, "job": job, **_to_columns(counts)})
         connection.execute(self._context.dialect.upsert_counters(statistics, OUTCOME_COLUMNS + BUCKET_COLUMNS), rows)
 
     @reads
@@ -46,13 +46,7 @@ class Statistics(Repository):
         conditions = (statistics.c.namespace == self._context.namespace, statistics.c.span == span)
         query = select(statistics).where(*conditions, statistics.c.at >= floor(begin, span)).order_by(*_ORDER)
         rows = connection.execute(query).mappings().all()
-        return [
-            AttemptStats(
-                **{name: row[name] for name in ("at", "queue", "job", *OUTCOME_COLUMNS)},
-                within=[row[name] for name in BUCKET_COLUMNS],
-            )
-            for row, _ in (sanitize_row(statistics, row) for row in rows)
-        ]
+        return [_row_to_stats(row) for row in rows]
 
     @writes
     def record_backlog(self, connection: Connection, waiting: Mapping[str, int]) -> datetime:
@@ -63,7 +57,10 @@ class Statistics(Repository):
         """
         now = self._context.now(connection)
         key = {"namespace": self._context.namespace, "at": floor(now, MINUTE)}
-        samples = {"": sum(waiting.values())} | {queue: number for queue, number in sorted(waiting.items()) if number}
+        samples = {"": sum(waiting.values())}
+        for queue, number in sorted(waiting.items()):
+            if number:
+                samples[queue] = number
         rows = [key | {"queue": queue, "waiting": number} for queue, number in samples.items()]
         connection.execute(self._context.dialect.insert_or_ignore(backlog), rows)
         return now
@@ -78,7 +75,7 @@ class Statistics(Repository):
         conditions = (backlog.c.namespace == self._context.namespace, backlog.c.at >= floor(since, MINUTE))
         query = select(backlog.c.at, backlog.c.queue, backlog.c.waiting).where(*conditions)
         rows = connection.execute(query.order_by(backlog.c.at, backlog.c.queue)).mappings().all()
-        return [BacklogSample(**row) for row, _ in (sanitize_row(backlog, row) for row in rows)]
+        return [BacklogSample(**sanitize_row(backlog, row)[0]) for row in rows]
 
 
 def floor(at: datetime, span: int) -> datetime:
@@ -108,3 +105,10 @@ def quantile(within: Sequence[int], fraction: float) -> float | None:
 def _to_columns(counts: AttemptStats) -> dict[str, Any]:
     buckets = {f"within_{number}": count for number, count in enumerate(counts.within)}
     return {name: getattr(counts, name) for name in OUTCOME_COLUMNS} | buckets
+
+
+def _row_to_stats(stored: Values) -> AttemptStats:
+    values, _ = sanitize_row(statistics, stored)
+    outcomes = {name: values[name] for name in OUTCOME_COLUMNS}
+    within = [values[name] for name in BUCKET_COLUMNS]
+    return AttemptStats(at=values["at"], queue=values["queue"], job=values["job"], **outcomes, within=within)
