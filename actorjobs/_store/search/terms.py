@@ -55,10 +55,13 @@ class Term(NamedTuple):
 
 def parse_terms(search: str) -> list[Term]:
     """Split a search into its terms, in order."""
-    return [
-        Term(match[1] or "", match[3] or re.sub(r"\\(.)", r"\1", match[2] or ""), match[2] is not None, match[0])
-        for match in _TERM.finditer(search)
-    ]
+    terms: list[Term] = []
+    for match in _TERM.finditer(search):
+        name, quoted, bare = match.groups()
+        is_quoted = quoted is not None
+        value = re.sub(r"\\(.)", r"\1", quoted) if is_quoted else bare
+        terms.append(Term(name=name or "", value=value, is_quoted=is_quoted, written=match[0]))
+    return terms
 
 
 def check_length(search: str) -> None:
@@ -73,8 +76,10 @@ def parse_search_terms(search: str | None) -> list[Term]:
     Raises:
         InvalidOption: The search is too long or has too many terms.
     """
-    check_length(search or "")
-    terms = list({term.text: term for term in parse_terms(search or "") if term.text}.values())
+    search = search or ""
+    check_length(search)
+    by_text = {term.text: term for term in parse_terms(search) if term.text}
+    terms = list(by_text.values())
     if len(terms) > MAX_TERMS:
         raise InvalidOption(f'A search can have at most {MAX_TERMS} terms, got {len(terms)}. Put phrases "in quotes".')
     return terms
@@ -85,9 +90,8 @@ def spellings(text: str) -> Sequence[str]:
 
     ASCII is the only case folding that all supported databases can apply to a column.
     """
-    return list(
-        dict.fromkeys(variant.translate(_LOWER) for variant in (text, text.lower(), text.upper(), text.title()))
-    )
+    variants = (text, text.lower(), text.upper(), text.title())
+    return list(dict.fromkeys(variant.translate(_LOWER) for variant in variants))
 
 
 def escape_json(text: str) -> str:
@@ -111,16 +115,24 @@ def field_texts(field: Term) -> Sequence[str]:
 def matches_terms(run: Run, terms: Sequence[Term], hidden: Sequence[str]) -> bool:
     """Return whether the run matches all terms, ignoring the `hidden` placeholders."""
     payload = _to_searchable_json(run.payload, hidden)
-    errors = [text for error in run.errors[-1:] for text in (error.name, error.message)]
-    key = "" if GENERATED_KEY in (run.idempotency_key or "") else run.idempotency_key
-    texts = "\0".join([payload, *(_to_searchable_json(value, hidden) for value in (run.job, key, *run.tags, *errors))])
-    texts = texts.casefold()
-    return all(
-        escape_json(term.text).casefold() in texts
-        or (term.run_id is not None and term.run_id in run.id)
-        or (term.is_field and any(text in payload for text in field_texts(term)))
-        for term in terms
-    )
+    key = run.idempotency_key
+    if key is not None and GENERATED_KEY in key:
+        key = ""
+    values = [run.job, key, *run.tags]
+    if run.errors:
+        last_error = run.errors[-1]
+        values += [last_error.name, last_error.message]
+    texts = [payload, *(_to_searchable_json(value, hidden) for value in values)]
+    searched = "\0".join(texts).casefold()
+
+    def matches(term: Term) -> bool:
+        if escape_json(term.text).casefold() in searched:
+            return True
+        if term.run_id is not None and term.run_id in run.id:
+            return True
+        return term.is_field and any(text in payload for text in field_texts(term))
+
+    return all(matches(term) for term in terms)
 
 
 def _to_searchable_json(value: Any, hidden: Sequence[str]) -> str:
