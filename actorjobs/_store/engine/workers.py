@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import fields
+from dataclasses import dataclass
 from datetime import datetime
 from functools import cache
 
@@ -15,6 +15,7 @@ from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.reports import WorkerInfo
 from actorjobs._store.schema.columns import MICROSECOND, Values
 from actorjobs._store.schema.tables import FRESH_SECONDS, RESPONSIVE_SQL, SAME_SCHEDULES_SQL, workers
+from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.corruption import sanitize_row
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 from actorjobs._store.sql.worker_rows import metadata_to_row, parse_worker_metadata
@@ -33,6 +34,33 @@ _RANK_SQL = f"""(SELECT count(*) FROM (
     AND {SAME_SCHEDULES_SQL}
   WHERE me.id = :owner AND {RESPONSIVE_SQL} AND w.last_heartbeat_at BETWEEN {{now}} - {{fresh}} AND {{now}} + {{fresh}}
   LIMIT {MAX_LEADERS}) older_workers)"""
+
+
+@dataclass(frozen=True)
+class _WorkerRow(TypedRow):
+    """A stored worker. See `WorkerInfo` for most fields."""
+
+    id: str
+    host: str
+    boot_id: str
+    pid: int
+    lock_path: str | None
+    started_at: datetime
+    last_heartbeat_at: datetime
+    blocking_run_id: str | None
+    loop_lag: float
+    lease: float
+    is_draining: bool
+    died_at: datetime | None
+    metadata: str | None
+
+    @property
+    def is_dead(self) -> bool:
+        return self.died_at is not None
+
+
+_WORKERS = _WorkerRow.select(workers)
+_WORKERS_WITHOUT_METADATA = _WorkerRow.select(workers, metadata=null())
 
 
 @cache
@@ -58,8 +86,21 @@ class Workers(Repository):
     def register(self, connection: Connection, worker: WorkerInfo) -> datetime:
         """Create a worker's lease, and return the store's current time."""
         now = self._context.now(connection)
-        row = {name: getattr(worker, name) for name in _INFO_COLUMNS} | {"started_at": now, "last_heartbeat_at": now}
-        connection.execute(insert(workers).values(**row, namespace=self._context.namespace))
+        row = {
+            "id": worker.id,
+            "namespace": self._context.namespace,
+            "host": worker.host,
+            "boot_id": worker.boot_id,
+            "pid": worker.pid,
+            "lock_path": worker.lock_path,
+            "started_at": now,
+            "last_heartbeat_at": now,
+            "blocking_run_id": worker.blocking_run_id,
+            "loop_lag": worker.loop_lag,
+            "lease": worker.lease,
+            "is_draining": worker.is_draining,
+        }
+        connection.execute(insert(workers).values(row))
         return now
 
     @writes
@@ -104,11 +145,11 @@ class Workers(Repository):
     def session_ages(self, connection: Connection, silent: Sequence[WorkerInfo]) -> dict[str, float]:
         """Return the seconds since the last heartbeat of each worker whose session is open."""
         now = self._context.now(connection)
-        return {
-            worker.id: (now - worker.last_heartbeat_at).total_seconds()
-            for worker in silent
-            if worker.last_heartbeat_at is not None and self._context.dialect.is_locked(connection, worker.id)
-        }
+        ages: dict[str, float] = {}
+        for worker in silent:
+            if worker.last_heartbeat_at is not None and self._context.dialect.is_locked(connection, worker.id):
+                ages[worker.id] = (now - worker.last_heartbeat_at).total_seconds()
+        return ages
 
     @writes
     def unregister(self, connection: Connection, owner: str) -> None:
@@ -137,7 +178,7 @@ class Workers(Repository):
         expired = and_(workers.c.namespace == self._context.namespace, workers.c.died_at.is_(None), unchanged)
         # Skip locked rows, because those workers are renewing their lease right now.
         query = select(workers.c.id).where(expired).order_by(workers.c.id).with_for_update(skip_locked=True)
-        ids = [row.id for row in connection.execute(query)]
+        ids = list(connection.scalars(query))
         if ids:
             died_at = self._context.now(connection)
             connection.execute(update(workers).where(workers.c.id.in_(ids)).values(died_at=died_at))
@@ -165,8 +206,7 @@ class Workers(Repository):
         Pass `with_metadata=False` to avoid reading several kilobytes per worker.
         """
         in_namespace = workers.c.namespace == self._context.namespace
-        columns = [*(workers.c[name] for name in _INFO_COLUMNS), workers.c.died_at]
-        query = select(*columns, workers.c.metadata if with_metadata else null().label("metadata"))
+        query = _WORKERS if with_metadata else _WORKERS_WITHOUT_METADATA
         query = query.where(in_namespace).order_by(workers.c.started_at, workers.c.id)
         if ids is not None:
             query = query.where(workers.c.id.in_(ids))
@@ -176,18 +216,29 @@ class Workers(Repository):
 def load_active_metadata(connection: Connection, namespace: str) -> list[WorkerMetadata]:
     """Return the metadata of the active workers, oldest first."""
     query = select(workers.c.metadata).where(workers.c.namespace == namespace, workers.c.died_at.is_(None))
-    return list(filter(None, map(parse_worker_metadata, connection.scalars(query.order_by(workers.c.started_at)))))
+    texts = connection.scalars(query.order_by(workers.c.started_at))
+    parsed = [parse_worker_metadata(text) for text in texts]
+    return [metadata for metadata in parsed if metadata is not None]
 
 
-_INFO_COLUMNS = [field.name for field in fields(WorkerInfo) if field.name not in ("is_dead", "metadata")]
-
-
-def _row_to_worker(row: Values) -> WorkerInfo:
-    row, _ = sanitize_row(workers, row)
-    if not 0 < (row["lease"] or 0) <= MAX_LEASE:  # A corrupt lease must not keep a dead worker's runs forever.
-        row = {**row, "lease": DEFAULT_LEASE}
+def _row_to_worker(stored: Values) -> WorkerInfo:
+    values, _ = sanitize_row(workers, stored)
+    row = _WorkerRow.read(values)
+    lease = row.lease
+    if not 0 < lease <= MAX_LEASE:  # A corrupt lease must not keep a dead worker's runs forever.
+        lease = DEFAULT_LEASE
     return WorkerInfo(
-        **{name: row[name] for name in _INFO_COLUMNS},
-        is_dead=row["died_at"] is not None,
-        metadata=parse_worker_metadata(row["metadata"]),
+        id=row.id,
+        host=row.host,
+        boot_id=row.boot_id,
+        pid=row.pid,
+        lock_path=row.lock_path,
+        started_at=row.started_at,
+        last_heartbeat_at=row.last_heartbeat_at,
+        is_dead=row.is_dead,
+        blocking_run_id=row.blocking_run_id,
+        loop_lag=row.loop_lag,
+        lease=lease,
+        is_draining=row.is_draining,
+        metadata=parse_worker_metadata(row.metadata),
     )
