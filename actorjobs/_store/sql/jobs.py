@@ -5,16 +5,34 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 
 import orjson
-from sqlalchemy import Connection, select, update
+from sqlalchemy import Connection, update
 
 from actorjobs._jobs.definition import Definition
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import jobs
+from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.dialect import Dialect
 
 CACHE_SECONDS = 10.0
+
+
+@dataclass(frozen=True)
+class _JobHistory(TypedRow):
+    name: str
+    history: str | None
+
+
+@dataclass(frozen=True)
+class _JobScript(TypedRow):
+    name: str
+    script: str
+
+
+_HISTORIES = _JobHistory.select(jobs)
+_SCRIPTS = _JobScript.select(jobs)
 
 
 class JobRecords:
@@ -29,10 +47,9 @@ class JobRecords:
 
     def load_defaults(self, connection: Connection, names: Collection[str]) -> dict[str, dict[str, str]]:
         """Return what `merge_defaults` has collected from all releases of each job."""
-        query = select(jobs.c.name, jobs.c.history).where(
-            jobs.c.namespace == self._namespace, among(jobs.c.name, names)
-        )
-        stored = {row.name: row.history for row in connection.execute(query)}
+        query = _HISTORIES.where(jobs.c.namespace == self._namespace, among(jobs.c.name, names))
+        rows = _JobHistory.read_all(connection.execute(query).mappings())
+        stored = {row.name: row.history for row in rows}
         return {name: _parse_defaults(stored.get(name)) for name in names}
 
     def save_defaults(self, connection: Connection, changes: Mapping[str, Mapping[str, str]]) -> None:
@@ -56,9 +73,12 @@ class JobRecords:
 
     def save_scripts(self, connection: Connection) -> None:
         """Store this process's paths, in name order to avoid deadlocks with other workers."""
-        stored = self._load_scripts(connection) if self.definitions else {}
+        if not self.definitions:
+            return
+        stored = self._load_scripts(connection)
+        scripts = {name: job.script for name, job in self.definitions.items() if job.script}
         new: list[dict[str, str]] = []
-        for name, script in sorted((name, job.script) for name, job in self.definitions.items() if job.script):
+        for name, script in sorted(scripts.items()):
             if name not in stored:
                 new.append({"namespace": self._namespace, "name": name, "script": script})
             elif stored[name] != script:
@@ -68,8 +88,9 @@ class JobRecords:
             connection.execute(self._dialect.insert_or_ignore(jobs), new)
 
     def _load_scripts(self, connection: Connection) -> dict[str, str]:
-        query = select(jobs.c.name, jobs.c.script).where(jobs.c.namespace == self._namespace)
-        return {row.name: row.script for row in connection.execute(query)}
+        query = _SCRIPTS.where(jobs.c.namespace == self._namespace)
+        rows = _JobScript.read_all(connection.execute(query).mappings())
+        return {row.name: row.script for row in rows}
 
 
 def _parse_defaults(history: str | None) -> dict[str, str]:
