@@ -1,4 +1,4 @@
-"""Tests that diagnostic commands do not migrate an outdated SQLite file."""
+"""Tests that commands do not migrate an outdated SQLite file unless they should."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from sqlalchemy import NullPool, create_engine
 
 from actorjobs._store.sql.migrate import REVISIONS, current_version, upgrade
 from tests.cli.conftest import Cli
+from tests.store.databases import create_unreleased_file
 
 
 def create_database(version: str | None, directory: Path) -> str:
@@ -48,6 +49,20 @@ def test_diagnostic_commands_do_not_migrate(
     assert cli("db", "upgrade")[0] == 0
     assert cli("doctor")[0] == 0
     assert cli("check", "--against-pending")[0] == 0
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("command", ["db upgrade", "db check", "worker --burst", "runs list", "check", "doctor"])
+def test_unreleased_schema_is_rejected_and_left_unchanged(
+    cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    path = tmp_path / "old.db"
+    monkeypatch.setenv("ACTORJOBS_STORE_URL", create_unreleased_file(path))
+    before = path.read_bytes()
+    status, output, errors = cli(*command.split())
+    assert status == 1
+    assert "version 0009, which is from an unreleased build" in output + errors
+    assert path.read_bytes() == before
 
 
 @pytest.mark.slow

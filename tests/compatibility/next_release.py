@@ -27,9 +27,10 @@ def downgrade(op):
     op.drop_table("actorjobs_regions")
     op.drop_column("actorjobs_runs", "region")
 '''
+DECLARATIONS = 'Column("region", ShortText(32)), Index("actorjobs_runs_region", "region"),'
 EDITS = (
     ("_store/schema/tables.py", f'HEAD = "{HEAD}"', f'HEAD = "{NEXT}"'),
-    ("_store/schema/tables.py", '    Column("has_stream", Flag),', '    Column("region", ShortText(32)),\n{old}'),
+    ("_store/schema/tables.py", 'Column("has_stream", Flag),', DECLARATIONS + " {old}"),
     ("_store/sql/migrate.py", '"""Every migration, oldest first."""', f'REVISIONS += ("{NEXT}",)'),
     ("_model/run.py", "    v: int = 1\n", '{old}    region: str | None = "eu"\n'),
 )

@@ -77,6 +77,17 @@ def migrated_file(path: Path) -> Path:
     return path
 
 
+def create_unreleased_file(path: Path) -> str:
+    """Create a SQLite store whose version is older than the first migration, and return its URL."""
+    engine = create_engine(f"sqlite:///{path}")
+    with engine.begin() as connection:
+        connection.execute(text("PRAGMA journal_mode = WAL"))  # As in every store that a runtime has opened.
+        upgrade(connection, "0010")
+        connection.execute(text("UPDATE actorjobs_schema SET version_num = '0009'"))
+    engine.dispose()
+    return f"sqlite:///{path}"
+
+
 async def create_database(server: str, *, is_migrated: bool = True) -> str:
     """Create a database on the server and return its URL."""
     name = f"actorjobs_test_{os.getpid()}_{os.urandom(3).hex()}"

@@ -34,13 +34,8 @@ CODES: set[object] = {
 NAME_OR_PREFIX = re.compile(rf"({'|'.join(NAMES)})([:+]/{{0,2}})?", re.IGNORECASE)
 
 ALLOWED = {
-    "_store/schema/migrations/versions/0005_root_traceparent.py": {"sqlite", "postgresql"},
-    "_store/schema/migrations/versions/0006_fixed_names.py": {"postgresql", "mysql", "mariadb"},
-    "_store/schema/migrations/versions/0009_unique_keys.py": {"mysql", "mariadb"},
-    "_store/schema/migrations/versions/0010_cancellation_causes.py": {"sqlite", "postgresql"},
     # A released migration is frozen, so it cannot import the backends.
-    "_store/schema/migrations/versions/0001_core.py": {"mariadb", "mysql", "postgresql", "sqlite"},
-    "_store/schema/migrations/versions/0003_operator_actions.py": {"mariadb", "mysql", "postgresql", "sqlite"},
+    "_store/schema/migrations/versions/0010_core.py": {"mariadb", "mysql", "postgresql", "sqlite"},
     "_store/schema/migrations/versions/0011_links_costs_and_states.py": {"mariadb", "mysql", "postgresql"},
     # The one list of backends.
     "_store/backends/registry.py": {directory.name for directory in DIRECTORIES},

@@ -1,4 +1,4 @@
-"""Tests that the migrations of one process do not interfere with each other."""
+"""Migrations do not interfere with each other, and leave an unsupported schema alone."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ import pytest
 from alembic import op
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
-from sqlalchemy import create_engine, event
+from sqlalchemy import create_engine, event, text
 
 import actorjobs as aj
 from actorjobs._store.schema.tables import HEAD
 from actorjobs._store.sql.migrate import current_version, upgrade
 from actorjobs._store.store import open_store
 from actorjobs._support.clock import SystemClock
-from tests.store.databases import create_database, drop_database, migrated_file
+from tests.compatibility.schemas import describe_schema
+from tests.store.databases import Stores, create_database, drop_database, migrated_file
 from tests.support.waiting import TIMEOUT_SECONDS
 
 
@@ -84,3 +85,26 @@ def test_migration_does_not_disturb_a_migration_of_the_application(tmp_path: Pat
     with Operations.context(own):
         migrated_file(tmp_path / "runs.db")
         assert op.get_context() is own
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("version", ["0001", "0009"])
+async def test_unreleased_schema_is_rejected_and_left_unchanged(
+    empty_urls: list[str], stores: Stores, version: str
+) -> None:
+    url = empty_urls[0]
+    store = await stores.made(url)
+    async with store.engine.begin() as connection:
+        await connection.run_sync(upgrade, "0010")
+        await connection.execute(text("ALTER TABLE actorjobs_runs DROP COLUMN superseded_attempt"))
+        await connection.execute(text(f"UPDATE actorjobs_schema SET version_num = '{version}'"))
+        before = await connection.run_sync(lambda connection: set(describe_schema(connection)))
+
+    for attempt in (store.check_schema, store.migrate, aj.Runtime(store=url).open):
+        with pytest.raises(aj.errors.SchemaOutdated, match=rf"0010 or later.* version {version}.* an empty database"):
+            await attempt()
+
+    assert await store.schema_version() == version
+    async with store.engine.connect() as connection:
+        assert await connection.run_sync(lambda connection: set(describe_schema(connection))) == before
+        assert await connection.scalar(text("SELECT oldest_compatible FROM actorjobs_identity")) == "0010"

@@ -305,7 +305,7 @@ async def test_upgrade_can_be_reverted(
     await accepted(await stores.opened(empty_url), envelope())
     for _ in migrate.REVISIONS[1:]:
         await store.downgrade()
-    with pytest.raises(InvalidOption, match="no schema before 0001"):
+    with pytest.raises(InvalidOption, match="no schema before 0010"):
         await store.downgrade()
 
 

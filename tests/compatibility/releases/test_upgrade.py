@@ -1,4 +1,4 @@
-"""Finish the runs that the real previous release has left on a database server."""
+"""Finish the runs that the real code of the previous schema has left on a database server."""
 
 from __future__ import annotations
 
@@ -18,14 +18,17 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 import actorjobs as aj
+from actorjobs._store.schema.tables import HEAD
 from tests.compatibility.releases import upgrade_app
 from tests.compatibility.releases.upgrade_app import CALLS_PER_ROUND, ENTRIES_PER_ROUND
 from tests.store.databases import admin_engine, create_database, drop_database
 from tests.support.waiting import TIMEOUT_SECONDS, becomes
 
 ROOT = Path(__file__).parents[3]
-OLD, OLD_COMMIT = "0.1.0", "19395f06"
-NEW = aj.__version__
+OLD_COMMIT = "5ee7ec5b"
+OLD = "0010"
+"""The schema version of `OLD_COMMIT`, which identifies its processes."""
+NEW = HEAD
 APP = upgrade_app.__name__
 WORKER = ("actorjobs", "worker", f"{APP}:runtime")
 

@@ -1,4 +1,4 @@
-"""An application that runs unchanged on the previous release and on this one.
+"""An application that runs unchanged on the previous schema's code and on this release.
 
 As a script, it dispatches rounds of work until it receives SIGTERM.
 """
@@ -11,6 +11,7 @@ from typing import Any
 from sqlalchemy import text
 
 import actorjobs as aj
+from actorjobs._store.schema.tables import HEAD
 
 CALLS_PER_ROUND = ("plain", "keyed", "retried", "member", "callback", "link 1", "link 2", "before", "child", "after")
 ENTRIES_PER_ROUND = 3
@@ -20,7 +21,7 @@ ENTRIES_PER_ROUND = 3
 async def record(name: str) -> None:
     """Record a call outside the run's transaction, so that a repeated call leaves a second row."""
     async with runtime.store.engine.begin() as connection:
-        values = {"name": name, "version": aj.__version__}
+        values = {"name": name, "version": HEAD}
         await connection.execute(text("INSERT INTO calls (name, version) VALUES (:name, :version)"), values)
 
 
@@ -49,11 +50,11 @@ runtime = aj.Runtime(jobs=[record, flaky, ledger, workflow], queues={"default": 
 
 
 async def dispatch_round(number: int) -> list[aj.RunHandle[Any]]:
-    name = f"{aj.__version__} {number}"
+    name = f"{HEAD} {number}"
     durable = await workflow.dispatch(name)
     runs = [durable, await record.dispatch(f"{name} plain"), await flaky.dispatch(f"{name} retried")]
     runs += [await record.options(idempotency_key=name).dispatch(f"{name} keyed") for _ in range(2)]
-    runs += [await ledger.dispatch(aj.__version__, ENTRIES_PER_ROUND * number + n) for n in range(ENTRIES_PER_ROUND)]
+    runs += [await ledger.dispatch(HEAD, ENTRIES_PER_ROUND * number + n) for n in range(ENTRIES_PER_ROUND)]
     runs.append(await aj.chain(record.step(f"{name} link 1"), record.step(f"{name} link 2")).dispatch())
     async with runtime.batch("import", then=record.envelope(f"{name} callback")) as batch:
         await batch.dispatch(record, f"{name} member")

@@ -15,7 +15,7 @@ import django
 import pytest
 
 import actorjobs as aj
-from tests.store.databases import create_database, drop_database
+from tests.store.databases import create_database, create_unreleased_file, drop_database
 
 HERE = __package__
 ROOT = Path(__file__).parents[3]
@@ -127,6 +127,16 @@ def test_data_migration_can_enqueue_on_a_new_database(server_url: str, tmp_path:
         encoding="utf-8",
     )
     assert "READY" in manage(server_url, "migrate", path=tmp_path, MORE_APPS="backfill")
+
+
+@pytest.mark.slow
+def test_migrate_rejects_an_unreleased_schema_and_leaves_it_unchanged(tmp_path: Path) -> None:
+    path = tmp_path / "django.db"
+    url = create_unreleased_file(path)
+    before = path.read_bytes()
+    with pytest.raises(AssertionError, match=r"SchemaOutdated: .*0010 or later.* version 0009.* an empty database"):
+        manage(url, "migrate")
+    assert path.read_bytes() == before
 
 
 @pytest.mark.long

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import subprocess
+import sys
 from collections.abc import AsyncIterator
-from functools import partial
+from pathlib import Path
 
 import pytest
 from sqlalchemy import NullPool, text
@@ -13,7 +16,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 import actorjobs as aj
 from actorjobs._store.backends.postgres import database
 from actorjobs._store.schema.tables import HEAD
-from actorjobs._store.sql.migrate import _run_migrations, upgrade
+from actorjobs._store.sql.migrate import current_version, upgrade
+from tests.compatibility.next_release import NEXT, build_next_release
 from tests.compatibility.schemas import build_schema, describe_schema
 from tests.store.databases import admin_engine, create_database, drop_database
 from tests.store.test_migrations import migrate
@@ -24,28 +28,21 @@ WRITE = text("UPDATE actorjobs_runs SET priority = 1")
 
 @pytest.fixture
 async def url(postgres_server: str) -> AsyncIterator[str]:
-    url = await create_database(postgres_server, is_migrated=False)
+    url = await create_database(postgres_server)
     yield url
     await drop_database(postgres_server, url)
 
 
-async def create_schema(url: str, version: str) -> AsyncEngine:
+async def drop_indexes(url: str, names: str = "actorjobs_runs_tenant") -> AsyncEngine:
+    """Leave the schema as it is after a migration has committed, and before its indexes are built."""
     engine = admin_engine(url, poolclass=NullPool)
     async with engine.begin() as connection:
-        await connection.run_sync(upgrade, version)
-    return engine
-
-
-async def create_schema_without_index(url: str) -> AsyncEngine:
-    """Apply the migrations after 0003, whose new columns need a lock, but stop before the index is built."""
-    engine = await create_schema(url, "0003")
-    async with engine.begin() as connection:
-        await connection.run_sync(partial(_run_migrations, "head", defer_indexes=True))
+        await connection.execute(text(f"DROP INDEX {names}"))
     return engine
 
 
 async def wait_for_build(engine: AsyncEngine) -> int:
-    """Return the ID of the process that builds an index, once it waits for a writer."""
+    """Return the ID of the process that builds an index, once it waits for a transaction."""
     query = "SELECT pid FROM pg_stat_progress_create_index WHERE datname = current_database() AND lockers_total > 0"
     async with asyncio.timeout(TIMEOUT_SECONDS), engine.connect() as connection:
         while (pid := await connection.scalar(text(query))) is None:
@@ -59,9 +56,26 @@ async def diagnose(url: str) -> list[str]:
         return [finding.message for finding in await runtime.diagnose() if finding.check == "indexes"]
 
 
+async def test_index_of_a_migration_is_built_after_the_commit(url: str, tmp_path: Path) -> None:
+    engine = admin_engine(url, poolclass=NullPool, isolation_level="REPEATABLE READ")
+    command = [sys.executable, "-m", "actorjobs", "db", "upgrade", "--store", url]
+    environment = os.environ | {"PYTHONPATH": str(build_next_release(tmp_path))}
+    async with engine.begin() as slow_reader:
+        await slow_reader.execute(text("SELECT 1"))  # This snapshot delays only a concurrent build.
+        upgrading = asyncio.create_task(asyncio.to_thread(subprocess.call, command, cwd=tmp_path, env=environment))
+        await wait_for_build(engine)
+        async with engine.begin() as connection:
+            await connection.execute(text("LOCK actorjobs_runs IN ROW EXCLUSIVE MODE NOWAIT"))
+            assert await connection.run_sync(current_version) == NEXT
+    assert await upgrading == 0
+    async with engine.connect() as connection:
+        query = "SELECT indisvalid FROM pg_index WHERE indexrelid = 'actorjobs_runs_region'::regclass"
+        assert await connection.scalar(text(query))
+
+
 @pytest.mark.core
 async def test_build_blocks_no_write_and_survives_an_interruption(url: str) -> None:
-    engine = await create_schema_without_index(url)
+    engine = await drop_indexes(url)
     async with engine.begin() as slow_writer:
         await slow_writer.execute(WRITE)
         upgrading = asyncio.create_task(migrate(url))
@@ -78,7 +92,7 @@ async def test_build_blocks_no_write_and_survives_an_interruption(url: str) -> N
 
 
 async def test_concurrent_upgrades_build_the_declared_indexes(url: str, postgres_server: str) -> None:
-    engine = await create_schema(url, "0001")
+    engine = await drop_indexes(url, "actorjobs_runs_position, actorjobs_runs_tenant")
     assert await asyncio.gather(*(migrate(url) for _ in range(3))) == [HEAD] * 3
     async with engine.connect() as connection:
         schema = await connection.run_sync(lambda connection: set(describe_schema(connection)))
@@ -88,7 +102,7 @@ async def test_concurrent_upgrades_build_the_declared_indexes(url: str, postgres
 
 @pytest.mark.long
 async def test_build_outlasts_the_statement_timeout(url: str) -> None:
-    engine = await create_schema_without_index(url)
+    engine = await drop_indexes(url)
     async with engine.begin() as slow_writer:
         await slow_writer.execute(WRITE)
         upgrading = asyncio.create_task(migrate(url))
