@@ -406,28 +406,33 @@ def test_second_signal_exits_immediately_and_releases_runs(shell: Shell, cli: Cl
     assert [attempt["outcome"] for attempt in shown["attempts"]] == ["interrupted"]
 
 
+def get_health_status(port: int, path: str) -> int:
+    """Return the HTTP status of a health endpoint, or 0 if it is unreachable."""
+    try:
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=TIMEOUT_SECONDS) as response:
+            return int(response.status)
+    except urllib.error.HTTPError as error:
+        return error.code
+    except OSError:
+        return 0
+
+
 @pytest.mark.long
 def test_worker_processes_are_restarted_and_stop_together(shell: Shell) -> None:
     port = free_port()
     parent = shell.start("worker", "--processes", "2", "--health-port", str(port))
 
-    def status(number: int, path: str) -> int:
-        try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{port + number}{path}", timeout=TIMEOUT_SECONDS) as response:
-                return int(response.status)
-        except urllib.error.HTTPError as error:
-            return error.code
-        except OSError:
-            return 0
+    def are_both_ready() -> bool:
+        return get_health_status(port, "/ready") == 200 and get_health_status(port + 1, "/ready") == 200
 
-    wait_for(lambda: status(0, "/ready") == 200 and status(1, "/ready") == 200)
-    assert status(0, "/live") == 200
-    assert status(0, "/nonsense") == 404
+    wait_for(are_both_ready)
+    assert get_health_status(port, "/live") == 200
+    assert get_health_status(port, "/nonsense") == 404
     children = children_of(parent.pid)
     assert len(children) == 2
     os.kill(children[0], signal.SIGKILL)
     wait_for(lambda: len(set(children_of(parent.pid)) - set(children)) == 1)
-    wait_for(lambda: status(0, "/ready") == 200 and status(1, "/ready") == 200)
+    wait_for(are_both_ready)
     parent.send_signal(signal.SIGTERM)
     output, _ = parent.communicate(timeout=300)
     assert parent.returncode == 0, output
@@ -441,7 +446,8 @@ def test_worker_process_starts_once_its_port_is_free(shell: Shell) -> None:
         assert parent.stdout is not None
         lines = iter(parent.stdout.readline, "")
         assert any("Worker process 2 died (status 2)" in line for line in lines)
-    wait_for(lambda: len(children_of(parent.pid)) == 2)
+    wait_for(lambda: get_health_status(port + 1, "/ready") == 200)
+    assert len(children_of(parent.pid)) == 2
     parent.send_signal(signal.SIGTERM)
     output, _ = parent.communicate(timeout=300)
     assert parent.returncode == 0, output

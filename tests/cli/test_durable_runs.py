@@ -138,7 +138,9 @@ def test_send_addresses_a_run_by_its_key(cli: Cli, run_id: str) -> None:
 
 
 @pytest.mark.slow
-def test_cancel_lets_a_run_compensate_unless_forced(cli: Cli, run_id: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancel_announces_compensation_and_force_cancels_immediately(
+    cli: Cli, run_id: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("sys.stdin", FakeTerminal("n\n"))
     assert "will compensate" in cli("runs", "cancel", "--all")[2]
     assert "--children requires a run ID" in cli("runs", "cancel", "--all", "--children")[2]

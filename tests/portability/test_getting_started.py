@@ -69,7 +69,7 @@ def test_tutorial(project: Project) -> None:
     assert project.python("-m", "pytest", "shop").wait() == 0
 
 
-def test_dashboard(project: Project) -> None:
+def test_dashboard_serves_its_links_and_ignores_a_wrong_system_mime_type(project: Project) -> None:
     project.run("dispatch", "isolated", '{"text": "a"}')
     project.run("worker", "--burst")
     # The Windows registry often has this mapping.
