@@ -120,7 +120,7 @@ def test_example_on_servers_gives_the_same_results(name: str, servers: dict[str,
 
 
 @pytest.mark.long
-@pytest.mark.skipif(find_spec("onnxruntime") is None, reason="ONNX Runtime is not available on every platform")
+@pytest.mark.skipif(find_spec("onnxruntime") is None, reason="ONNX Runtime is missing. Some platforms have no wheel.")
 def test_semantic_search_ranks_by_meaning(tmp_path: Path) -> None:
     query = "How do I get my money back?"
     texts = {f"tea{number}": "Steep green tea for two minutes. " * number for number in range(70)}

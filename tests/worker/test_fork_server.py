@@ -275,7 +275,7 @@ async def test_other_platforms_spawn(make_runtime: MakeRuntime, monkeypatch: pyt
 
 def test_gevent_is_a_hazard() -> None:
     """Its event loop would reap the server's children."""
-    pytest.importorskip("gevent")
+    pytest.importorskip("gevent", reason="Needs gevent. Run: ACTORJOBS_GROUP=full scripts/test tests/worker")
     code = (
         "from gevent.monkey import patch_all; patch_all(); "
         "from actorjobs._isolation.forking import find_fork_hazard; print(find_fork_hazard())"
