@@ -10,7 +10,9 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
-from actorjobs._store.limits.statements import PartitionSql
+from actorjobs._store.limits import claims
+from actorjobs._store.limits.placement import set_partition_keys
+from actorjobs._store.sql.dialect import Dialect
 from tests.conftest import MakeRuntime
 from tests.support.waiting import until
 
@@ -24,13 +26,12 @@ async def test_the_newer_limits_win_once(
     make_runtime: MakeRuntime, every_url: str, monkeypatch: pytest.MonkeyPatch, before: Any, after: Any
 ) -> None:
     moves: list[tuple[str, str]] = []
-    assign = PartitionSql.assign
 
-    def record(self: PartitionSql, connection: Any, partition_keys: Mapping[str, str]) -> None:
+    def record(dialect: Dialect, connection: Any, partition_keys: Mapping[str, str]) -> None:
         moves.extend(partition_keys.items())
-        assign(self, connection, partition_keys)
+        set_partition_keys(dialect, connection, partition_keys)
 
-    monkeypatch.setattr(PartitionSql, "assign", record)
+    monkeypatch.setattr(claims, "set_partition_keys", record)
     running: set[str] = set()
     overlaps: list[int] = []
 

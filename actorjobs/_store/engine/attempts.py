@@ -14,12 +14,12 @@ from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, Fence, Set
 from actorjobs._model.run import Outcome, RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreContext, fence_conditions, quarantine
-from actorjobs._store.engine.claim_by_id import ClaimById
 from actorjobs._store.engine.extensions import Claimer, SettleHook
 from actorjobs._store.engine.fresh_reads import read_claimed
 from actorjobs._store.schema.columns import Values, among
 from actorjobs._store.schema.tables import RUNNING_SQL, as_indexed, attempts, attempts_without_logs, runs, workers
 from actorjobs._store.sql.attempt_rows import CLAIM_COLUMNS, ProgressRow, is_first_success
+from actorjobs._store.sql.claim_by_id import ClaimById
 from actorjobs._store.sql.corruption import sanitize_row
 from actorjobs._store.sql.database import RestartTransaction, RowLocked
 from actorjobs._store.user_transactions import UserTransactions

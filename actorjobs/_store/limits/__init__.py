@@ -2,18 +2,36 @@
 
 Due runs are grouped into partitions (`_jobs/partition_key.py`). All runs in a partition
 have the same priority, fairness key, and limit keys, so checking the first run is
-enough. A claim (`claims`) takes three steps, each for all partitions together:
+enough. A run with several limits has a key for each, and starts only if every key has
+capacity.
 
-1. Seek from one partition to the next in the index of due runs.
-2. Lock the rows of those partitions' limit keys (`keys`).
-3. Count the running runs with those keys, and claim as many more as the limits allow.
+A claim is one transaction, `PartitionClaimer.claim` in `claims.py`. It takes these steps,
+each for all partitions together. The names in parentheses are methods of `PartitionSql`
+(`sql/partitions.py`). Each database has their complete statements in its own file, such
+as `backends/postgres/partitions.py`.
 
-On MariaDB and MySQL, a claim also writes every key that it uses, because Galera
-replicates writes but not locks.
+1. `cursor.py` seeks from one partition to the next in the index of due runs
+   (`find_partitions`). From time to time, `placement.py` moves the due runs that have no
+   partition yet into theirs (`lock_due`).
+2. `keys.py` locks the rows of those partitions' limit keys (`lock_keys`), which serializes
+   the claims that share a key. It then counts the running runs (`count_running`).
+3. `limiter.py` computes the capacity of each key from its rule, its stored state, and that
+   count. The capacity of a partition is the lowest capacity among its keys.
+4. If only one partition has capacity, its first runs are claimed (`claim_first`).
+   Otherwise, `fairness.py` chooses among the first runs of several (`find_first`), and
+   `sql/claim_by_id.py` claims the chosen runs.
+5. `claims.py` releases any run whose limits have changed (`undo_claim`). `versions.py`
+   decides whose limits apply during a deploy.
+6. `keys.py` writes the new state of rate limits and circuit breakers (`save_keys`), and the
+   commit releases the locks. On MariaDB and MySQL, it writes every key that was used,
+   because Galera replicates writes but not locks.
 
 On PostgreSQL, if the last scan found a *sole partition* with only concurrency limits,
-the next claim first tries all three steps in one round trip. If the queue has other due
-runs, a full claim follows.
+the next claim first tries steps 2 to 4 in one round trip (`claim_sole_partition`). If the
+queue has other due runs, a full claim follows.
+
+Outside claims, `breakers.py` records the outcomes of attempts, and `overrides.py` stores
+the limits that operators set.
 
 Three features build on partitions:
 

@@ -16,8 +16,8 @@ from sqlalchemy import ColumnElement, Connection, func, select
 from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.claims import Claim
 from actorjobs._store.limits.limiter import Limiter
-from actorjobs._store.limits.statements import CostRow
 from actorjobs._store.schema.tables import WAITING_SQL, as_indexed, runs
+from actorjobs._store.sql.partitions import CostRow
 
 
 class Budgets:

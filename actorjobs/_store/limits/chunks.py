@@ -10,14 +10,17 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
-from typing import Any, Final
+from typing import Final
 
 from sqlalchemy import Connection
 
 from actorjobs._jobs.options.chunk import Chunk
 from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.claims import Claim
-from actorjobs._store.limits.statements import ChunkRow, PartitionSql
+from actorjobs._store.limits.placement import set_partition_keys
+from actorjobs._store.schema.columns import Values
+from actorjobs._store.sql.dialect import Dialect
+from actorjobs._store.sql.partitions import ChunkRow
 
 MAX_CHUNK_LENGTH: Final = 16 * 1024 * 1024
 """The maximum total length of a chunk's stored payloads."""
@@ -28,8 +31,9 @@ MAX_CHUNKS: Final = 100
 class ChunkClaimer:
     """The chunk operations of one claim transaction."""
 
-    def __init__(self, sql: PartitionSql, connection: Connection, where: Mapping[str, Any], now: datetime) -> None:
-        self._sql = sql
+    def __init__(self, dialect: Dialect, connection: Connection, where: Values, now: datetime) -> None:
+        self._dialect = dialect
+        self._sql = dialect.partition_sql
         self._connection = connection
         self._where = where
         self._now = now
@@ -37,29 +41,34 @@ class ChunkClaimer:
     def find_filling(self, chunks: Mapping[str, Chunk], candidates: Mapping[str, Sequence[str]]) -> dict[str, float]:
         """Return the seconds left to wait for each partition whose chunk is not ready."""
         oldest = {candidates[key][0]: key for key, chunk in chunks.items() if chunk.wait}
-        waits = {
-            run_id: chunks[oldest[run_id]].wait - (self._now - available_at).total_seconds()
-            for run_id, available_at in self._sql.due_times(self._connection, list(oldest)).items()
-        }
-        sizes = {run_id: chunks[oldest[run_id]].size for run_id, seconds in waits.items() if seconds > 0}
+        seconds_left: dict[str, float] = {}
+        sizes: dict[str, int] = {}
+        for run_id, available_at in self._sql.read_due_times(self._connection, list(oldest)).items():
+            chunk = chunks[oldest[run_id]]
+            seconds = chunk.wait - (self._now - available_at).total_seconds()
+            if seconds > 0:
+                seconds_left[run_id] = seconds
+                sizes[run_id] = chunk.size
         full = self._sql.find_full(self._connection, self._where, sizes)
-        return {oldest[run_id]: waits[run_id] for run_id in sizes.keys() - full}
+        return {oldest[run_id]: seconds_left[run_id] for run_id in sizes.keys() - full}
 
     def claim(self, chunks: Mapping[str, Chunk], owner: str) -> dict[str, Claim]:
         """Claim the next chunk of each partition, unless other workers have it."""
-        locked = self._sql.lock_chunks(
-            self._connection, self._where, {key: chunk.size for key, chunk in chunks.items()}
-        )
+        sizes = {key: chunk.size for key, chunk in chunks.items()}
+        locked = self._sql.lock_chunks(self._connection, self._where, sizes)
         members = {key: select_members(rows) for key, rows in locked.items() if rows}
         run_ids = [run_id for ids in members.values() for run_id in ids]
         claims = {claim.run_id: claim for claim in self._sql.by_id.claim(self._connection, run_ids, owner, self._now)}
-        # Limits count calls, so only the first run stays in the partition.
-        uncounted = [run_id for key, ids in members.items() if PartitionKey.parse(key).limit_keys for run_id in ids[1:]]
-        self._sql.assign(self._connection, dict.fromkeys(uncounted, ""))
-        return {
-            key: replace(claims[first], followers=tuple(replace(claims[run_id], partition_key="") for run_id in others))
-            for key, (first, *others) in members.items()
-        }
+
+        leaders: dict[str, Claim] = {}
+        uncounted: list[str] = []
+        for key, (first, *others) in members.items():
+            followers = tuple(replace(claims[run_id], partition_key="") for run_id in others)
+            leaders[key] = replace(claims[first], followers=followers)
+            if PartitionKey.parse(key).limit_keys:
+                uncounted += others  # Limits count calls, so only the first run stays in the partition.
+        set_partition_keys(self._dialect, self._connection, dict.fromkeys(uncounted, ""))
+        return leaders
 
 
 def select_members(rows: Sequence[ChunkRow]) -> list[str]:

@@ -18,20 +18,17 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import NamedTuple
 
-import orjson
-from sqlalchemy import Connection, TextClause, select
+from sqlalchemy import Connection, select
 from sqlalchemy.exc import DBAPIError
 
 from actorjobs._jobs.options.limits import Rule
 from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.limiter import Limiter
-from actorjobs._store.limits.statements import RUNNING_LIMITED_SQL, select_keys_sql
 from actorjobs._store.schema.bulk import fetch_among
 from actorjobs._store.schema.columns import to_micros
 from actorjobs._store.schema.tables import limit_keys
 from actorjobs._store.sql.database import RestartTransaction
-from actorjobs._store.sql.syntax import statement
 
 _CLOSED = Rule(is_paused=True)
 
@@ -58,13 +55,7 @@ class KeyLocks:
 
     def __init__(self, context: StoreContext) -> None:
         self._context = context
-        syntax = context.dialect.syntax
-        self._lock_waiting = statement(syntax, select_keys_sql(syntax, "wait"))
-        self._lock_skipping = statement(syntax, select_keys_sql(syntax, "skip"))
-        self._select = statement(syntax, select_keys_sql(syntax, None))
-        self._save = statement(syntax, syntax.save_keys)
-        now = f"SELECT '' AS partition_key, 0 AS runs, {':now' if context.dialect.binds_time else syntax.now} AS now"
-        self._count = statement(syntax, f"{now} UNION ALL SELECT partition_key, count(*), NULL {RUNNING_LIMITED_SQL}")
+        self._sql = context.dialect.partition_sql
         self._contended: set[str] = set()
         """Keys whose lock timed out, and that this process has not locked since."""
 
@@ -77,15 +68,16 @@ class KeyLocks:
             KeysLocked: Timed out waiting for a lock, which may have aborted the
                 transaction.
         """
-        rules = {key: rule for key in keys if (rule := self._context.partitions.rule(key)) is not None}
+        namespace = self._context.namespace
+        rules = find_rules(self._context, keys)
         if not rules:
             return LockedKeys({}, self._context.now(connection))
         contended = self._contended.intersection(rules)
         with self.waiting_for(rules):
-            states = self._read_states(connection, self._lock_waiting, rules.keys() - contended)
+            states = self._sql.lock_keys(connection, namespace, rules.keys() - contended)
         if contended:
-            states |= self._read_states(connection, self._lock_skipping, contended)
-            skipped = self._read_states(connection, self._select, contended.difference(states))
+            states |= self._sql.try_lock_keys(connection, namespace, contended)
+            skipped = self._sql.read_keys(connection, namespace, contended.difference(states))
             self._contended -= contended.difference(skipped)
             states |= skipped
             rules |= dict.fromkeys(skipped, _CLOSED)
@@ -95,20 +87,14 @@ class KeyLocks:
         limiters = {key: Limiter.load(rule, states[key], running[key], to_micros(now)) for key, rule in rules.items()}
         return LockedKeys(limiters, now)
 
-    def _read_states(self, connection: Connection, query: TextClause, keys: Collection[str]) -> dict[str, str | None]:
-        values = {"ns": self._context.namespace, "keys": self._context.dialect.syntax.pack(sorted(keys))}
-        return {row[0]: row[1] for row in connection.execute(query, values)} if keys else {}
-
     def count_running(self, connection: Connection) -> tuple[Counter[str], datetime]:
         """Return the number of running runs per limit key, and the current time."""
-        dialect = self._context.dialect
-        values = {"ns": self._context.namespace} | dialect.time_parameters()
-        (_, _, moment), *rows = connection.execute(self._count, values)
+        by_partition, now = self._sql.count_running(connection, self._context.namespace)
         running: Counter[str] = Counter()
-        for partition_key, count, _ in rows:
+        for partition_key, count in by_partition.items():
             for key in PartitionKey.parse(partition_key).limit_keys:
                 running[key] += count
-        return running, self._context.clock.now() if dialect.binds_time else dialect.syntax.to_datetime(moment)
+        return running, now
 
     @contextmanager
     def waiting_for(self, keys: Collection[str]) -> Generator[None]:
@@ -132,20 +118,26 @@ class KeyLocks:
         the cluster aborts one of two concurrent claims.
         """
         saves_used = self._context.dialect.may_have_local_locks
-        states = {
-            key: limiter.dump()
-            for key, limiter in locked.limiters.items()
-            if limiter.is_changed or (saves_used and limiter.is_used)
-        }
+        states: dict[str, str | None] = {}
+        for key, limiter in locked.limiters.items():
+            if limiter.is_changed or (saves_used and limiter.is_used):
+                states[key] = limiter.dump()
         if states:
-            encoded = orjson.dumps(sorted(states.items())).decode()
-            connection.execute(self._save, {"ns": self._context.namespace, "states": encoded, "at": locked.now})
+            self._sql.save_keys(connection, self._context.namespace, states, locked.now)
 
     def add(self, connection: Connection, keys: Collection[str]) -> None:
         """Create the rows of missing keys."""
-        context = self._context
-        values = {"ns": context.namespace, "new": orjson.dumps(sorted(keys)).decode(), "at": context.now(connection)}
-        connection.execute(statement(context.dialect.syntax, context.dialect.syntax.add_keys), values)
+        self._sql.add_keys(connection, self._context.namespace, keys, self._context.now(connection))
+
+
+def find_rules(context: StoreContext, keys: Iterable[str]) -> dict[str, Rule]:
+    """Return the rule of each key that has a limit."""
+    rules: dict[str, Rule] = {}
+    for key in keys:
+        rule = context.partitions.rule(key)
+        if rule is not None:
+            rules[key] = rule
+    return rules
 
 
 def load_limiters(

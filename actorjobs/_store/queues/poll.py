@@ -15,7 +15,6 @@ from sqlalchemy import TextClause
 from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._jobs.partitions import Partitions
 from actorjobs._store.limits.limiter import SECOND, Limiter
-from actorjobs._store.limits.statements import RUNNING_LIMITED_SQL
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, RUNNING_SQL, WAITING_SQL
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 
@@ -90,7 +89,10 @@ def build_poll_query(syntax: SqlSyntax, *, binds_time: bool, with_partitions: bo
         )
         limited += f""" AND NOT ({is_limited})
 UNION ALL {" UNION ALL ".join(partitions)}
-UNION ALL SELECT 'working', partition_key, '', count(*), max(claimed_at) {RUNNING_LIMITED_SQL}
+UNION ALL SELECT 'working', partition_key, '', count(*), max(claimed_at) FROM actorjobs_runs
+  WHERE claimed_by IN (SELECT id FROM actorjobs_workers WHERE namespace = :ns) AND state = 'running'
+    AND partition_key <> ''
+  GROUP BY partition_key
 UNION ALL SELECT 'key', name, state, 0, NULL FROM actorjobs_limit_keys
   WHERE namespace = :ns AND {syntax.in_list.format(column="name", name="keys")}"""
     is_owned = f"claimed_by = :owner AND {RUNNING_SQL}"
@@ -126,7 +128,7 @@ def _last_partition_sql(syntax: SqlSyntax, runs: str, offset: int = 0) -> str:
     the planner may turn it into a join that reads all runs.
     """
     # A database that cannot seek would read all unpartitioned runs to apply this filter.
-    only_partitioned = "" if syntax.seeks == "never" else "AND partition_key > ''"
+    only_partitioned = "AND partition_key > ''" if syntax.has_correlated_ranges else ""
     return f"""(SELECT {syntax.lookup_hint} partition_key {runs} {only_partitioned}
   ORDER BY {_IN_ORDER.format("DESC")} LIMIT 1 OFFSET {offset})"""
 
@@ -134,7 +136,7 @@ def _last_partition_sql(syntax: SqlSyntax, runs: str, offset: int = 0) -> str:
 def _partitions_cte(syntax: SqlSyntax, table: str, runs: str, queues: str) -> str:
     """Build a recursive CTE that lists each queue's partitions in descending order."""
     stop_cases = f"WHEN q.number = {MAX_POLLED_PARTITIONS} THEN '{_MORE}'"
-    if syntax.seeks == "never":
+    if not syntax.has_correlated_ranges:
         first = f"""(SELECT {syntax.lookup_hint} partition_key {runs} AND partition_key > ''
       ORDER BY {_IN_ORDER.format("")} LIMIT 1)"""
         stop_cases += f""" WHEN q.number = 1 AND {_last_partition_sql(syntax, runs, MAX_SCANNED_RUNS)} > ''

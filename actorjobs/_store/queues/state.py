@@ -232,7 +232,7 @@ class QueueStore(Repository):
         last = ""
         next_queue = self._select_from_index(runs.c.queue).where(runs.c.queue > bindparam("last"))
         next_queue = next_queue.order_by(runs.c.queue).limit(1)
-        if context.dialect.syntax.seeks != "never":  # Without a partial index, this would read all finished runs.
+        if context.dialect.syntax.has_partial_indexes:  # Otherwise, this would read all finished runs.
             next_queue = next_queue.where(as_indexed(WAITING_SQL))
         while (last := str(connection.execute(next_queue, {"last": last}).scalar() or "")) and last not in names:
             names.add(last)  # A corrupt name can repeat, which ends the loop and hides later names.

@@ -15,19 +15,14 @@ from actorjobs._store.sql.attempt_rows import CLAIMED_SQL, row_to_claim, waiting
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 
 
-def start_sql(syntax: SqlSyntax, now: str = ":at") -> str:
-    """Return the statement that starts runs, without its `WHERE` clause."""
-    return f"""UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at = {now},
-  claimed_by = :owner, attempted_at = NULL, progress = NULL,
-  unique_digest = {STARTED_DIGEST.format(id=syntax.id_text)}"""
-
-
 class ClaimById:
     """The statements that claim runs by ID, prepared for one database."""
 
     def __init__(self, syntax: SqlSyntax) -> None:
         self._syntax = syntax
-        start = start_sql(syntax)
+        start = f"""UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at = :at,
+  claimed_by = :owner, attempted_at = NULL, progress = NULL,
+  unique_digest = {STARTED_DIGEST.format(id=syntax.id_text)}"""
         # Filter by ID alone, or PostgreSQL may pick another index.
         locked_runs = f"FROM actorjobs_runs WHERE {syntax.in_ids} {syntax.skip_locked}"
         self._select = statement(syntax, f"SELECT {CLAIMED_SQL}, state {locked_runs}")

@@ -1,0 +1,199 @@
+"""SQLite's statements for claims with limits. See `sql/partitions.py` for the interface.
+
+No statement locks rows, because a write transaction excludes all other writers. There are
+no round trips to save, so a statement runs once per partition or range.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from sqlalchemy import Connection
+
+from actorjobs._jobs.partition_key import PARKED
+from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
+from actorjobs._store.backends.sqlite.schema import IN_IDS_SQL, SqliteSchema
+from actorjobs._store.schema.columns import Values, read_id
+from actorjobs._store.schema.tables import UNCLAIMED_DIGEST, WAITING_SQL
+from actorjobs._store.sql.partitions import PartitionSql, Since, Statements
+
+_ID_TEXT = SqliteSchema.id_text.format("id")
+
+# The condition that this worker may claim a waiting run, if its limits allow.
+_CLAIMABLE = f"""lost_attempts < {POISON_CANDIDATE_THRESHOLD}
+  AND available_at <= :now AND (expires_at IS NULL OR expires_at > :now)
+  AND job IN (SELECT value FROM json_each(:jobs))
+  AND (version = 1 OR version <= (SELECT value FROM json_each(:versions) WHERE key = job))
+  AND NOT EXISTS (SELECT 1 FROM actorjobs_queues q WHERE q.namespace = :ns AND q.name = :queue AND q.is_paused)"""
+
+# --- finding partitions ----------------------------------------------------------------------------------------------
+
+# Read the due runs of the partitions in `:keys`, in order to move them to other partitions.
+_LOCK_DUE = f"""
+SELECT id, job, version, tenant, priority, payload, constructor_args FROM actorjobs_runs
+WHERE namespace = :ns AND queue = :queue AND {WAITING_SQL} AND partition_key IN (SELECT value FROM json_each(:keys))
+  AND priority IN (0, 1, 2, 3, 4, 5, 6, 7, 8, 9) AND available_at <= :now
+  AND job IN (SELECT value FROM json_each(:jobs))
+  AND (version = 1 OR version <= (SELECT value FROM json_each(:versions) WHERE key = job))
+LIMIT :most"""
+
+# List the partitions in one range, with their first claimable runs. This is a loose index
+# scan, which reads one entry per partition.
+_FIND_PARTITIONS = f"""
+WITH RECURSIVE found (run_id, number) AS (
+  SELECT (
+    SELECT id FROM actorjobs_runs
+    WHERE namespace = :ns AND queue = :queue AND {WAITING_SQL}
+      AND partition_key > :after AND partition_key < :before AND {_CLAIMABLE}
+    ORDER BY partition_key, priority, available_at LIMIT 1), 1
+  UNION ALL
+  SELECT (
+    SELECT id FROM actorjobs_runs
+    WHERE namespace = :ns AND queue = :queue AND {WAITING_SQL}
+      AND partition_key > (SELECT partition_key FROM actorjobs_runs WHERE id = run_id)
+      AND partition_key < :before AND {_CLAIMABLE}
+    ORDER BY partition_key, priority, available_at LIMIT 1), number + 1
+  FROM found WHERE run_id IS NOT NULL AND number < :most)
+SELECT partition_key, id FROM found JOIN actorjobs_runs ON id = run_id ORDER BY number"""
+
+# List the partitioned runs that would be claimable if they were not poison candidates.
+_FIND_POISON_CANDIDATES = f"""
+SELECT partition_key, id FROM actorjobs_runs
+WHERE namespace = :ns AND queue = :queue
+  AND lost_attempts >= {POISON_CANDIDATE_THRESHOLD} AND {WAITING_SQL} AND partition_key <> ''
+  AND available_at <= :now AND (expires_at IS NULL OR expires_at > :now)
+  AND job IN (SELECT value FROM json_each(:jobs))
+  AND (version = 1 OR version <= (SELECT value FROM json_each(:versions) WHERE key = job))
+  AND NOT EXISTS (SELECT 1 FROM actorjobs_queues q WHERE q.namespace = :ns AND q.name = :queue AND q.is_paused)
+  AND partition_key < '{PARKED}'
+ORDER BY partition_key, available_at LIMIT :most"""
+
+# List the parked partitions with one run each, by a loose index scan.
+_FIND_PARKED = f"""
+SELECT parked.partition_key, r.id, r.job FROM (
+  WITH RECURSIVE found (run_id, number) AS (
+    SELECT (
+      SELECT id FROM actorjobs_runs
+      WHERE namespace = :ns AND queue = :queue AND {WAITING_SQL}
+        AND partition_key > :after AND partition_key < :before
+      ORDER BY partition_key, priority, available_at LIMIT 1), 1
+    UNION ALL
+    SELECT (
+      SELECT id FROM actorjobs_runs
+      WHERE namespace = :ns AND queue = :queue AND {WAITING_SQL}
+        AND partition_key > (SELECT partition_key FROM actorjobs_runs WHERE id = run_id) AND partition_key < :before
+      ORDER BY partition_key, priority, available_at LIMIT 1), number + 1
+    FROM found WHERE run_id IS NOT NULL AND number < :most)
+  SELECT partition_key, id FROM found JOIN actorjobs_runs ON id = run_id ORDER BY number) parked
+JOIN actorjobs_runs r ON r.id = parked.id"""
+
+# --- limit keys ------------------------------------------------------------------------------------------------------
+
+# Read the states of keys.
+_READ_KEYS = """
+SELECT name, state FROM actorjobs_limit_keys WHERE namespace = :ns AND name IN (SELECT value FROM json_each(:keys))"""
+
+# Insert the missing keys of the JSON array `:new`.
+_ADD_KEYS = """
+INSERT OR IGNORE INTO actorjobs_limit_keys (name, namespace, used_at) SELECT value, :ns, :at FROM json_each(:new)"""
+
+# Write keys from `:states`, a JSON array of name and state pairs.
+_SAVE_KEYS = """
+INSERT OR REPLACE INTO actorjobs_limit_keys (name, namespace, state, used_at)
+SELECT json_extract(value, '$[0]'), :ns, json_extract(value, '$[1]'), :at FROM json_each(:states)"""
+
+# Count the running runs per partition. The first row carries the time.
+_COUNT_RUNNING = """
+SELECT '' AS partition_key, 0 AS runs, :now AS now
+UNION ALL
+SELECT partition_key, count(*), NULL FROM actorjobs_runs
+WHERE claimed_by IN (SELECT id FROM actorjobs_workers WHERE namespace = :ns) AND state = 'running'
+  AND partition_key <> ''
+GROUP BY partition_key"""
+
+# --- claiming --------------------------------------------------------------------------------------------------------
+
+# List the first claimable runs of one partition. `ClaimById` then claims them.
+_FIND_FIRST = f"""
+SELECT partition_key, available_at, id FROM actorjobs_runs
+WHERE namespace = :ns AND queue = :queue AND {WAITING_SQL}
+  AND partition_key = :partition_key AND available_at >= :since AND {_CLAIMABLE}
+ORDER BY priority, available_at LIMIT :most"""
+
+# Read the costs of runs.
+_LOCK_COSTS = f"SELECT id, partition_key, costs, job, tenant FROM actorjobs_runs WHERE {IN_IDS_SQL}"
+
+# Make runs that this transaction has claimed wait again, without a partition.
+_UNDO_CLAIM = f"""
+UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'queued' END, partition_key = '',
+  unique_digest = {UNCLAIMED_DIGEST.format(id=_ID_TEXT)}, attempt = attempt - 1
+WHERE {IN_IDS_SQL}"""
+
+# --- chunks ----------------------------------------------------------------------------------------------------------
+
+# Read when runs became due, which is when their chunks began to fill.
+_READ_DUE_TIMES = f"SELECT id, available_at, lost_attempts FROM actorjobs_runs WHERE {IN_IDS_SQL}"
+
+# Test the partition of each given run with one `_CHUNK_PROBE` per chunk size.
+_FIND_FULL = f"SELECT {{probes}}, id FROM actorjobs_runs given WHERE {IN_IDS_SQL}"
+
+# Return 1 if the given run's partition has more than `offset` claimable runs.
+_CHUNK_PROBE = f"""(
+SELECT 1 FROM actorjobs_runs
+WHERE {WAITING_SQL} AND namespace = :ns AND queue = :queue AND partition_key = given.partition_key AND {_CLAIMABLE}
+ORDER BY priority, available_at LIMIT 1 OFFSET {{offset}})"""
+
+# Read the runs for the next chunk of one partition.
+_LOCK_CHUNK = f"""
+SELECT partition_key, available_at, id, lost_attempts, timeout, length(payload) FROM actorjobs_runs
+WHERE namespace = :ns AND queue = :queue AND {WAITING_SQL} AND partition_key = :partition_key AND {_CLAIMABLE}
+ORDER BY priority, available_at LIMIT :most"""
+
+
+class SqlitePartitionSql(PartitionSql):
+    """The partition statements of SQLite."""
+
+    statements = Statements(
+        lock_due=_LOCK_DUE,
+        find_poison_candidates=_FIND_POISON_CANDIDATES,
+        find_parked=_FIND_PARKED,
+        lock_keys=_READ_KEYS,
+        try_lock_keys=_READ_KEYS,
+        read_keys=_READ_KEYS,
+        add_keys=_ADD_KEYS,
+        save_keys=_SAVE_KEYS,
+        count_running=_COUNT_RUNNING,
+        lock_costs=_LOCK_COSTS,
+        undo_claim=_UNDO_CLAIM,
+        read_due_times=_READ_DUE_TIMES,
+        find_full=_FIND_FULL,
+        chunk_probe=_CHUNK_PROBE,
+    )
+
+    def find_partitions(
+        self, connection: Connection, where: Values, ranges: Sequence[tuple[str, str]], limit: int
+    ) -> dict[str, str]:
+        partitions: dict[str, str] = {}
+        for after, before in ranges:
+            if len(partitions) >= limit:
+                break
+            values = {**where, "after": after, "before": before, "most": limit - len(partitions)}
+            for partition_key, run_id in self._fetch(connection, _FIND_PARTITIONS, values):
+                partitions[partition_key] = read_id(run_id)
+        return partitions
+
+    def _fetch_first_runs(
+        self, connection: Connection, where: Values, limits: Mapping[str, int], since: Since
+    ) -> list[Any]:
+        rows: list[Any] = []
+        for key, limit in limits.items():
+            values = {**where, "partition_key": key, "most": limit, "since": since(key)}
+            rows += self._fetch(connection, _FIND_FIRST, values)
+        return rows
+
+    def _lock_chunk_runs(self, connection: Connection, where: Values, sizes: Mapping[str, int]) -> list[Any]:
+        rows: list[Any] = []
+        for key, size in sizes.items():
+            rows += self._fetch(connection, _LOCK_CHUNK, {**where, "partition_key": key, "most": size})
+        return rows
