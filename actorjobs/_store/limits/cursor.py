@@ -19,6 +19,8 @@ HOT_PARTITION_THRESHOLD = 20
 
 See `PartitionCursor.hot`.
 """
+UNREAD = ""
+"""The placeholder for the first run of the hot partition, which the scan skips."""
 
 Candidates: TypeAlias = dict[str, list[str]]
 """The IDs of the first due runs, by partition key."""
@@ -68,7 +70,7 @@ class PartitionCursor:
     def next(self, limit: int, read: ReadPartitions) -> Candidates:
         """Scan the next partitions for a claim of `limit` runs.
 
-        The hot partition is included with an empty ID instead of its first run.
+        The hot partition is included with `UNREAD` instead of its first run.
         """
         size = min((limit + 10) << self._misses, MAX_PARTITIONS)
         end_of_all = PartitionKey.end_of_priority(0)
@@ -80,7 +82,7 @@ class PartitionCursor:
             end = PartitionKey.end_of_priority(priority)
             ranges = [("", start), (self._position, end), (start, self._position + "\x01"), (end, end_of_all)]
         if self.hot:
-            ranges = [part for after, before in ranges for part in _exclude(self.hot, after, before)]
+            ranges = _exclude(self.hot, ranges)
         partitions = read(ranges, size)
         last = list(partitions)[-1] if len(partitions) >= size else ""
         for after, before in ranges:
@@ -88,8 +90,12 @@ class PartitionCursor:
             if after < last < before:
                 break
         self._position = last
-        hot: Candidates = {self.hot: [""]} if self.hot else {}
-        return hot | {partition_key: [run_id] for partition_key, run_id in partitions.items()}
+        candidates: Candidates = {}
+        if self.hot:
+            candidates[self.hot] = [UNREAD]
+        for partition_key, run_id in partitions.items():
+            candidates[partition_key] = [run_id]
+        return candidates
 
     def record(self, claims: Sequence[Claim]) -> None:
         """Record the result of a claim, which may be empty."""
@@ -103,9 +109,8 @@ class PartitionCursor:
             if self.hot != partition_key:
                 self.hot = partition_key
                 self._hot_until = time.monotonic() + FULL_SCAN_INTERVAL
-            self._hot_since = (
-                max(claim.available_at for claim in claims if claim.partition_key == partition_key) - SLACK
-            )
+            latest = max(claim.available_at for claim in claims if claim.partition_key == partition_key)
+            self._hot_since = latest - SLACK
 
     def finish_round(self, capacity: Mapping[str, int], *, tried_hot_partition: bool) -> bool:
         """Advance after an empty claim, and return `True` if every run was considered.
@@ -126,9 +131,15 @@ class PartitionCursor:
         self._has_wrapped = False
 
 
-def _exclude(partition_key: str, after: str, before: str) -> list[tuple[str, str]]:
-    """Split a range so that it excludes a partition."""
-    return [(after, partition_key), (partition_key, before)] if after < partition_key < before else [(after, before)]
+def _exclude(partition_key: str, ranges: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Split the range that contains a partition, so that it excludes that partition."""
+    parts: list[tuple[str, str]] = []
+    for after, before in ranges:
+        if after < partition_key < before:
+            parts += [(after, partition_key), (partition_key, before)]
+        else:
+            parts.append((after, before))
+    return parts
 
 
 def _skip_exhausted(partition_key: str, capacity: Mapping[str, int]) -> str:
