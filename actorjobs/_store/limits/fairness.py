@@ -21,8 +21,12 @@ class Capacity(NamedTuple):
     """The capacity of each limit key. Keys that are not listed are unlimited."""
 
     def for_partition(self, partition_key: str) -> int:
-        limit_keys = PartitionKey.parse(partition_key).limit_keys
-        return min([self.total, *(self.keys[key] for key in limit_keys if key in self.keys)])
+        """Return the lowest capacity among a partition's limit keys and the total."""
+        capacity = self.total
+        for key in PartitionKey.parse(partition_key).limit_keys:
+            if key in self.keys:
+                capacity = min(capacity, self.keys[key])
+        return capacity
 
 
 class Choice(NamedTuple):
@@ -66,18 +70,20 @@ def choose(
     The highest priority goes first, then the least served fairness key, then the oldest
     run. A queue without `fair_by` has a single fairness key.
     """
+    # A run is its negated priority, ID, and partition key. The best run of a fairness key is last.
     waiting: dict[str, list[tuple[int, str, str]]] = {}
     for partition_key, run_ids in candidates.items():
         parsed = PartitionKey.parse(partition_key)
         runs = waiting.setdefault(parsed.fairness_key or "", [])
         runs.extend((-parsed.priority, run_id, partition_key) for run_id in run_ids)
-    for runs in waiting.values():
-        runs.sort(reverse=True)
-    heap = [
-        (runs[-1][0], state.get_virtual_time(fairness_key), runs[-1][1], fairness_key)
-        for fairness_key, runs in waiting.items()
-        if runs
-    ]
+
+    # The heap has one entry per fairness key, for its best run.
+    heap: list[tuple[int, float, str, str]] = []
+    for fairness_key, runs in waiting.items():
+        if runs:
+            runs.sort(reverse=True)
+            rank, next_id, _ = runs[-1]
+            heap.append((rank, state.get_virtual_time(fairness_key), next_id, fairness_key))
     heapify(heap)
 
     remaining = dict(capacity.keys)
@@ -88,7 +94,8 @@ def choose(
         _, time, _, fairness_key = heappop(heap)
         _, run_id, partition_key = waiting[fairness_key].pop()
         keys = [key for key in PartitionKey.parse(partition_key).limit_keys if key in remaining]
-        if all(remaining[key] > 0 for key in keys) and (budgets is None or budgets.spend(run_id, partition_key)):
+        has_capacity = all(remaining[key] > 0 for key in keys)
+        if has_capacity and (budgets is None or budgets.spend(run_id, partition_key)):
             chosen.append(run_id)
             for key in keys:
                 remaining[key] -= 1
