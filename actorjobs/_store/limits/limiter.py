@@ -115,12 +115,15 @@ class Limiter:
     @property
     def slots(self) -> int:
         """The number of runs that may start now, apart from the rate limit."""
-        capacities = [0 if self.rule.is_paused else MAX_LIMIT]
+        if self.rule.is_paused:
+            return 0
+        slots = MAX_LIMIT
         if self.rule.concurrency is not None:
-            capacities.append(self.rule.concurrency - self.running)
+            slots = min(slots, self.rule.concurrency - self.running)
         if self.rule.breaker is not None and self.until is not None:
-            capacities.append(0 if self._next_probe_at > self.now else 1)
-        return max(min(capacities), 0)
+            probes = 0 if self._next_probe_at > self.now else 1
+            slots = min(slots, probes)
+        return max(slots, 0)
 
     @property
     def _next_probe_at(self) -> int:
@@ -130,8 +133,11 @@ class Limiter:
         because the first probe's worker may have died.
         """
         pause = round(self.rule.breaker[2] * SECOND) if self.rule.breaker is not None else 0
-        at = max(self.until or 0, 0 if self.probe_started_at is None else self.probe_started_at + pause)
-        return at if at <= self.now + pause else self.now  # A later time means that the clock was set back.
+        probe_ends_at = 0 if self.probe_started_at is None else self.probe_started_at + pause
+        at = max(self.until or 0, probe_ends_at)
+        if at > self.now + pause:  # The clock was set back.
+            return self.now
+        return at
 
     @property
     def available_at(self) -> int | None:
@@ -144,8 +150,11 @@ class Limiter:
         concurrency = self.rule.concurrency
         if self.rule.is_paused or (concurrency is not None and self.running >= concurrency):
             return None
-        moments = [self._next_probe_at] if self.until is not None and self._next_probe_at > self.now else []
-        if self.rule.rate is not None and (recent := self._recent_starts()):
+        moments: list[int] = []
+        if self.until is not None and self._next_probe_at > self.now:
+            moments.append(self._next_probe_at)
+        if self.rule.rate is not None:
+            recent = self._recent_starts()
             excess = sum(units for _, units in recent) + self.cap(self.next_cost) - self.rule.rate[0]
             for at, units in recent:
                 if excess <= 0:
@@ -182,9 +191,10 @@ class Limiter:
         self.is_changed = True
         if units is None:
             units = count
-        moment = max(self.now + delay, self.starts[-1][0] if self.starts else 0)
-        if self.starts and self.starts[-1][0] // bucket == moment // bucket:
-            self.starts[-1] = (moment, self.starts[-1][1] + units)
+        last_at, last_units = self.starts[-1] if self.starts else (0, 0)
+        moment = max(self.now + delay, last_at)
+        if self.starts and last_at // bucket == moment // bucket:
+            self.starts[-1] = (moment, last_units + units)
         else:
             self.starts.append((moment, units))
 
