@@ -27,11 +27,16 @@ class LimitVersions:
     def __init__(self, context: StoreContext) -> None:
         self._context = context
         syntax = context.dialect.syntax
-        workers = "FROM actorjobs_workers WHERE namespace = :ns"
-        is_active = "died_at IS NULL AND metadata IS NOT NULL"
-        self._select_active = statement(syntax, f"SELECT id {workers} AND {is_active} ORDER BY started_at, id")
-        in_ids = syntax.in_list.format(column="id", name="keys")
-        self._select_metadata = statement(syntax, f"SELECT id, metadata {workers} AND {in_ids}")
+        in_keys = syntax.in_list.format(column="id", name="keys")
+        self._select_active = statement(
+            syntax,
+            """
+SELECT id FROM actorjobs_workers WHERE namespace = :ns AND died_at IS NULL AND metadata IS NOT NULL
+ORDER BY started_at, id""",
+        )
+        self._select_metadata = statement(
+            syntax, f"SELECT id, metadata FROM actorjobs_workers WHERE namespace = :ns AND {in_keys}"
+        )
         self._workers: dict[str, WorkerMetadata] = {}
         """A cache of metadata by worker ID.
 
@@ -46,8 +51,10 @@ class LimitVersions:
         Each job maps to the oldest worker that has the newer definition.
         """
         workers = self._read_workers(connection)
+        if owner not in workers:
+            return {}
         newer: dict[str, WorkerMetadata] = {}
-        for job in jobs if owner in workers else ():
+        for job in jobs:
             first_workers: dict[tuple[str, str], WorkerMetadata] = {}
             for worker in workers.values():
                 if job in worker.jobs and queue in worker.queues:
@@ -60,12 +67,13 @@ class LimitVersions:
     def _read_workers(self, connection: Connection) -> dict[str, WorkerMetadata]:
         """Return the active workers, oldest first."""
         where = {"ns": self._context.namespace}
-        active = [row[0] for row in connection.execute(self._select_active, where)]
-        new = [worker_id for worker_id in active if worker_id not in self._workers]
-        known = self._workers
+        active: list[str] = [worker_id for (worker_id,) in connection.execute(self._select_active, where)]
+        known = dict(self._workers)
+        new = [worker_id for worker_id in active if worker_id not in known]
         if new:
-            rows = connection.execute(self._select_metadata, {**where, "keys": self._context.dialect.syntax.pack(new)})
-            known = known | {row[0]: parse_worker_metadata(row[1]) or WorkerMetadata() for row in rows}
+            values = {**where, "keys": self._context.dialect.syntax.pack(new)}
+            for worker_id, text in connection.execute(self._select_metadata, values):
+                known[worker_id] = parse_worker_metadata(text) or WorkerMetadata()
         workers = {worker_id: known.get(worker_id) or WorkerMetadata() for worker_id in active}
         self._workers = workers
         return workers
