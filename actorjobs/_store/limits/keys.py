@@ -15,10 +15,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Generator, Iterable, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 from datetime import datetime
 from typing import NamedTuple
 
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
 from actorjobs._jobs.options.limits import Rule
@@ -28,6 +29,7 @@ from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.schema.bulk import fetch_among
 from actorjobs._store.schema.columns import to_micros
 from actorjobs._store.schema.tables import limit_keys
+from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.database import RestartTransaction
 
 _CLOSED = Rule(is_paused=True)
@@ -48,6 +50,14 @@ class MissingKeys(NamedTuple):
     """Keys that have no row yet."""
 
     keys: Collection[str]
+
+
+@dataclass(frozen=True)
+class KeyRow(TypedRow):
+    """The stored state of a limit key."""
+
+    name: str
+    state: str | None
 
 
 class KeyLocks:
@@ -144,6 +154,7 @@ def load_limiters(
     connection: Connection, namespace: str, rules: Mapping[str, Rule], running: Counter[str], now: datetime
 ) -> dict[str, Limiter]:
     """Load the limiters of any number of keys, without locking them."""
-    query = select(limit_keys.c.name, limit_keys.c.state).where(limit_keys.c.namespace == namespace)
-    states = {row["name"]: row["state"] for row in fetch_among(connection, query, limit_keys.c.name, rules)}
+    query = KeyRow.select(limit_keys).where(limit_keys.c.namespace == namespace)
+    rows = KeyRow.read_all(fetch_among(connection, query, limit_keys.c.name, rules))
+    states = {row.name: row.state for row in rows}
     return {key: Limiter.load(rule, states.get(key), running[key], to_micros(now)) for key, rule in rules.items()}
