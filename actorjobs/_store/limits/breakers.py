@@ -10,7 +10,7 @@ from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.claims import Settlement
 from actorjobs._model.run import Outcome
 from actorjobs._store.context import StoreContext
-from actorjobs._store.limits.keys import KeyLocks, MissingKeys
+from actorjobs._store.limits.keys import KeyLocks, MissingKeys, find_rules
 from actorjobs._store.schema.columns import to_micros
 
 _FAILURES = (Outcome.FAILED, Outcome.TIMED_OUT)
@@ -36,8 +36,9 @@ class BreakerHook:
         """Return the settlements of runs that have a circuit breaker."""
         if not self._context.partitions.has_any:
             return []
-        partitions = set(filter(self._breaker_keys, {settlement.claim.partition_key for settlement in settlements}))
-        return [settlement for settlement in settlements if settlement.claim.partition_key in partitions]
+        partition_keys = {settlement.claim.partition_key for settlement in settlements}
+        with_breaker = {key for key in partition_keys if self._breaker_keys(key)}
+        return [settlement for settlement in settlements if settlement.claim.partition_key in with_breaker]
 
     def apply(self, connection: Connection, settled: Sequence[Settlement]) -> Collection[str]:
         """Record the outcomes in their circuit breakers, skipping locked keys.
@@ -45,12 +46,16 @@ class BreakerHook:
         Raises:
             KeysLocked: Timed out waiting for a key's lock.
         """
-        counted = [
-            settlement for settlement in settled if settlement.outcome in _FAILURES or _has_succeeded(settlement)
-        ]
-        keys = {key for settlement in counted for key in self._breaker_keys(settlement.claim.partition_key)}
-        while isinstance(locked := self._locks.lock(connection, keys), MissingKeys):
+        counted: list[Settlement] = []
+        keys: set[str] = set()
+        for settlement in settled:
+            if settlement.outcome in _FAILURES or _has_succeeded(settlement):
+                counted.append(settlement)
+                keys.update(self._breaker_keys(settlement.claim.partition_key))
+        locked = self._locks.lock(connection, keys)
+        while isinstance(locked, MissingKeys):
             self._locks.add(connection, locked.keys)  # Retention deleted the rows during the attempts.
+            locked = self._locks.lock(connection, keys)
         for settlement in counted:
             started = to_micros(settlement.claim.claimed_at)
             for key in keys.intersection(PartitionKey.parse(settlement.claim.partition_key).limit_keys):
@@ -59,5 +64,5 @@ class BreakerHook:
         return ()
 
     def _breaker_keys(self, partition_key: str) -> list[str]:
-        rules = {key: self._context.partitions.rule(key) for key in PartitionKey.parse(partition_key).limit_keys}
-        return [key for key, rule in rules.items() if rule is not None and rule.breaker is not None]
+        rules = find_rules(self._context, PartitionKey.parse(partition_key).limit_keys)
+        return [key for key, rule in rules.items() if rule.breaker is not None]
