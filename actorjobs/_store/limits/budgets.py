@@ -11,12 +11,13 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from sqlalchemy import ColumnElement, Connection, func, select
+from sqlalchemy import ColumnElement, Connection, func
 
 from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.claims import Claim
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.schema.tables import WAITING_SQL, as_indexed, runs
+from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.partitions import CostRow
 
 
@@ -24,8 +25,11 @@ class Budgets:
     """The units that the weighted keys of one claim have left."""
 
     def __init__(self, limiters: Mapping[str, Limiter], partition_keys: Iterable[str]) -> None:
-        weighted = {key for text in partition_keys for key, _ in PartitionKey.parse(text).weighted}
-        self._limiters = {key: limiters[key] for key in weighted if key in limiters and limiters[key].rule.rate}
+        self._limiters: dict[str, Limiter] = {}
+        for partition_key in partition_keys:
+            for key, _ in PartitionKey.parse(partition_key).weighted:
+                if key in limiters and limiters[key].rule.rate:
+                    self._limiters[key] = limiters[key]
         self.remaining = {key: limiter.budget for key, limiter in self._limiters.items()}
         self.rows: dict[str, CostRow] = {}
         """The candidates in weighted partitions, by run ID."""
@@ -88,6 +92,22 @@ class Demand:
     """The number of runs that the budget has room for."""
 
 
+@dataclass(frozen=True)
+class _CostGroup(TypedRow):
+    """The waiting runs that have the same partition and costs."""
+
+    partition_key: str
+    costs: str | None
+    run_count: int
+
+
+_COST_GROUPS = (
+    _CostGroup.select(runs, run_count=func.count())
+    .group_by(runs.c.partition_key, runs.c.costs)
+    .order_by(func.max(runs.c.priority).desc(), func.min(runs.c.available_at), func.min(runs.c.insert_seq))
+)
+
+
 def measure_demand(
     connection: Connection, namespace: str, limiters: Mapping[str, Limiter], *conditions: ColumnElement[bool]
 ) -> dict[str, Demand]:
@@ -95,22 +115,21 @@ def measure_demand(
     weighted = {key: limiter for key, limiter in limiters.items() if limiter.rule.is_weighted}
     if not weighted:
         return {}
-    is_due = runs.c.namespace == namespace, as_indexed(WAITING_SQL), runs.c.partition_key != ""
-    query = select(runs.c.partition_key, runs.c.costs, func.count()).where(*is_due, *conditions)
-    query = query.group_by(runs.c.partition_key, runs.c.costs)
-    query = query.order_by(func.max(runs.c.priority).desc(), func.min(runs.c.available_at), func.min(runs.c.insert_seq))
+    query = _COST_GROUPS.where(
+        runs.c.namespace == namespace, as_indexed(WAITING_SQL), runs.c.partition_key != "", *conditions
+    )
     budgets = {key: limiter.budget for key, limiter in weighted.items()}
     demands: dict[str, Demand] = {}
-    for partition_key, text, count in connection.execute(query):
-        parsed = PartitionKey.parse(partition_key)
-        costs = parsed.read_costs(text)
+    for group in _CostGroup.read_all(connection.execute(query).mappings()):
+        parsed = PartitionKey.parse(group.partition_key)
+        costs = parsed.read_costs(group.costs)
         for key in weighted.keys() & parsed.limit_keys:
             cost = weighted[key].cap(costs.get(key, 1))
             demand = demands.setdefault(key, Demand(cost))
             room = budgets[key] - demand.units
             if room >= 0:
-                demand.affordable += min(count, room // cost) if cost else count
-            demand.units += count * cost
+                demand.affordable += min(group.run_count, room // cost) if cost else group.run_count
+            demand.units += group.run_count * cost
     for key, demand in demands.items():
         weighted[key].next_cost = demand.next_cost
     return demands
