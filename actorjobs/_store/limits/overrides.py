@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import timedelta
 
 import orjson
@@ -18,8 +19,8 @@ from actorjobs._jobs.partition_key import PartitionKey, limit_name, limit_value
 from actorjobs._jobs.partitions import Partitions
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
 from actorjobs._store.engine.workers import load_active_metadata
-from actorjobs._store.limits.budgets import measure_demand
-from actorjobs._store.limits.keys import KeyLocks, LockedKeys, load_limiters
+from actorjobs._store.limits.budgets import Demand, measure_demand
+from actorjobs._store.limits.keys import KeyLocks, KeyRow, LockedKeys, load_limiters
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads
 from actorjobs._store.limits.positions import OrderStatus, is_holder, is_holding, is_overtaken
@@ -29,15 +30,36 @@ from actorjobs._store.schema.tables import (
     HAS_POSITION_SQL,
     RUNNING_SQL,
     WAITING_SQL,
+    Conditions,
     as_indexed,
     limit_keys,
     limit_settings,
     runs,
 )
+from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.corruption import read_json_column, sanitize_row
 from actorjobs.errors import InvalidOption
 
 KEY_RETENTION = timedelta(seconds=MAX_PERIOD, days=1)
+
+
+@dataclass(frozen=True)
+class PartitionCount(TypedRow):
+    """The number of runs in a partition."""
+
+    partition_key: str
+    run_count: int
+
+
+PARTITION_COUNTS = PartitionCount.select(runs, run_count=func.count()).group_by(runs.c.partition_key)
+
+
+@dataclass(frozen=True)
+class _Holder(TypedRow):
+    """A dead letter that holds its `Ordered` key."""
+
+    id: str
+    order_key: str
 
 
 class LimitStore(Repository):
@@ -87,9 +109,12 @@ class LimitStore(Repository):
         Keys with the most waiting runs come first. If `before` is a run ID, only runs
         that were accepted before that run count as waiting. `waiting_units` includes that run.
         """
-        older = () if before is None else (runs.c.id < before,)
+        older: Conditions = ()
+        included: Conditions = ()
+        if before is not None:
+            older = [runs.c.id < before]
+            included = [runs.c.id <= before]
         waiting = _count_by_key(connection, self._context, WAITING_SQL, *older)
-        included = () if before is None else (runs.c.id <= before,)
         usages = compute_usage(connection, self._context, keys, waiting, *included)
         return sorted(usages, key=lambda usage: (-usage.waiting, -usage.running, usage.key))[:limit]
 
@@ -103,8 +128,8 @@ class LimitStore(Repository):
     def holders(self, connection: Connection, limit: int) -> dict[str, str]:
         """Return the `Ordered` keys that dead letters hold, by run ID."""
         conditions = runs.c.namespace == self._context.namespace, as_indexed(HAS_POSITION_SQL), is_holding()
-        query = select(runs.c.id, runs.c.order_key).where(*conditions).limit(limit)
-        return {row.id: row.order_key for row in connection.execute(query)}
+        query = _Holder.select(runs).where(*conditions).limit(limit)
+        return {row.id: row.order_key for row in _Holder.read_all(connection.execute(query).mappings())}
 
     @reads
     def order_status(self, connection: Connection, run_id: str) -> OrderStatus:
@@ -127,7 +152,8 @@ def _lock_setting(connection: Connection, context: StoreContext, key: str) -> Li
     query = select(limit_settings).filter_by(**identity).with_for_update()
     while True:  # The transaction that holds the lock may delete the row.
         connection.execute(context.dialect.insert_or_ignore(limit_settings), [identity | {"rule": "{}"}])
-        if row := connection.execute(query).mappings().first():
+        row = connection.execute(query).mappings().first()
+        if row is not None:
             return row_to_setting(row)
 
 
@@ -142,8 +168,9 @@ def _close_breakers(connection: Connection, context: StoreContext, key: str) -> 
     """Reset the circuit breaker of one key, or of all keys with that name."""
     matches_key = or_(limit_keys.c.name == key, limit_keys.c.name.startswith(f"{key}=", autoescape=True))
     conditions = limit_keys.c.namespace == context.namespace, limit_keys.c.state.is_not(None), matches_key
-    query = select(limit_keys.c.name, limit_keys.c.state).where(*conditions).order_by(limit_keys.c.name)
-    limiters = {name: Limiter.load(Rule(), state) for name, state in connection.execute(query.with_for_update())}
+    query = KeyRow.select(limit_keys).where(*conditions).order_by(limit_keys.c.name).with_for_update()
+    rows = KeyRow.read_all(connection.execute(query).mappings())
+    limiters = {row.name: Limiter.load(Rule(), row.state) for row in rows}
     for limiter in limiters.values():
         limiter.close_breaker()
     KeyLocks(context).save(connection, LockedKeys(limiters, context.now(connection)))
@@ -194,31 +221,48 @@ def compute_usage(
     running = _count_by_key(connection, context, RUNNING_SQL)
     if keys is None:
         used = {*waiting, *running}
-        keys = used | {*partitions.declared, *settings}.difference(map(limit_name, used))
-    rules = {key: partitions.rule(key) or Rule() for key in keys if partitions.rule(key) is not None or key in settings}
+        used_names = {limit_name(key) for key in used}
+        unused = {*partitions.declared, *settings} - used_names
+        keys = used | unused
+    rules: dict[str, Rule] = {}
+    for key in keys:
+        rule = partitions.rule(key)
+        if rule is not None or key in settings:
+            rules[key] = rule or Rule()
     if not rules:
         return []
-    usages: list[LimitUsage] = []
+
     limiters = load_limiters(connection, context.namespace, rules, running, context.now(connection))
     demands = measure_demand(connection, context.namespace, limiters, *included)
+    usages: list[LimitUsage] = []
     for key, limiter in limiters.items():
         setting = settings.get(key) or settings.get(limit_name(key))
-        is_in_use = key in demands or limiter.used > 0  # The name of a `by=` limit has no budget of its own.
-        usages.append(
-            LimitUsage(
-                key=key,
-                rule=limiter.rule,
-                is_full=limiter.available == 0,
-                available_at=None if limiter.available_at is None else from_micros(limiter.available_at),
-                running=running[key],
-                waiting=waiting[key],
-                used_units=limiter.used if limiter.rule.is_weighted and is_in_use else None,
-                waiting_units=demands[key].units if key in demands else None,
-                is_set=setting is not None,
-                reason=None if setting is None else setting.reason,
-            )
-        )
+        usages.append(_build_usage(key, limiter, waiting[key], demands.get(key), setting))
     return usages
+
+
+def _build_usage(
+    key: str, limiter: Limiter, waiting: int, demand: Demand | None, setting: LimitSetting | None
+) -> LimitUsage:
+    available_at = None
+    if limiter.available_at is not None:
+        available_at = from_micros(limiter.available_at)
+    used_units = None
+    is_in_use = demand is not None or limiter.used > 0  # The name of a `by=` limit has no budget of its own.
+    if limiter.rule.is_weighted and is_in_use:
+        used_units = limiter.used
+    return LimitUsage(
+        key=key,
+        rule=limiter.rule,
+        is_full=limiter.available == 0,
+        available_at=available_at,
+        running=limiter.running,
+        waiting=waiting,
+        used_units=used_units,
+        waiting_units=None if demand is None else demand.units,
+        is_set=setting is not None,
+        reason=None if setting is None else setting.reason,
+    )
 
 
 def _merge_limits(connection: Connection, context: StoreContext, settings: Sequence[LimitSetting]) -> Partitions:
@@ -242,11 +286,9 @@ def _count_by_key(
     """
     conditions = runs.c.namespace == context.namespace, as_indexed(condition), runs.c.partition_key != "", *extra
     counts: Counter[str] = Counter()
-    for partition_key, count in connection.execute(
-        select(runs.c.partition_key, func.count()).where(*conditions).group_by(runs.c.partition_key)
-    ):
-        for key in PartitionKey.parse(partition_key).limit_keys:
-            counts[key] += count
+    for row in PartitionCount.read_all(connection.execute(PARTITION_COUNTS.where(*conditions)).mappings()):
+        for key in PartitionKey.parse(row.partition_key).limit_keys:
+            counts[key] += row.run_count
             if limit_value(key) is not None:
-                counts[limit_name(key)] += count
+                counts[limit_name(key)] += row.run_count
     return counts
