@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
+from datetime import datetime
 from functools import cache
+from typing import Any, NamedTuple
 
 from sqlalchemy import TextClause
 
-from actorjobs._jobs.partition_key import PartitionKey
+from actorjobs._jobs.partition_key import PartitionKey, collect_limit_keys
 from actorjobs._jobs.partitions import Partitions
 from actorjobs._store.limits.limiter import SECOND, Limiter
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, RUNNING_SQL, WAITING_SQL
@@ -44,13 +46,40 @@ _MORE = "?"
 """A placeholder for unread partitions. It has no limit keys, so it is never full."""
 
 
+class PollRow(NamedTuple):
+    """A row of the poll query. Its `kind` determines the meaning of the other columns.
+
+    - "now": `at` is the database's time, unless the time is a parameter.
+    - "due": the queue `name` has an unpartitioned run that is due `at`.
+    - "partition_key": the queue `name` has waiting runs in the partition `text`.
+    - "working": the partition `name` has `number` running runs, last claimed `at`.
+    - "key": the limit key `name` has the state `text`.
+    - "paused" and "scaled": the queue `name` has the reason `text` and the concurrency `number`.
+    - "limit": an operator has overridden the limit `name` with the rule `text`.
+    - "running": the worker has running runs. If `name` is not empty, it is the ID of a run to
+      cancel, and `number` is 1 if the cancellation is forced.
+    - "dead": the worker has been declared dead.
+    - Any other kind names a sweep that may have work. For "schedules", that work is due `at`.
+    """
+
+    kind: str
+    name: str
+    text: str | None
+    number: int | None
+    at: datetime | None
+
+    @classmethod
+    def read(cls, syntax: SqlSyntax, row: Any) -> PollRow:
+        kind, name, text, number, at = row
+        return cls(kind, name, text, number, None if at is None else syntax.to_datetime(at))
+
+
 @cache
 def build_poll_query(syntax: SqlSyntax, *, binds_time: bool, with_partitions: bool, is_full_scan: bool) -> TextClause:
-    """Build a query that returns `(kind, name, text, number, at)` rows.
+    """Build the query for `PollRow`.
 
-    The row of kind "now" carries the database time. Finding due runs takes one index
-    seek per queue and priority, starting at `:since`. If `:has_all` is 1, the query covers
-    all queues instead of only `:queues`.
+    Finding due runs takes one index seek per queue and priority, starting at `:since`. If
+    `:has_all` is 1, the query covers all queues instead of only `:queues`.
 
     Only a full scan reads the index ranges in which a long transaction leaves dead entries.
     Any other scan discovers no queues with partitioned runs, and checks only the runs in
@@ -60,48 +89,19 @@ def build_poll_query(syntax: SqlSyntax, *, binds_time: bool, with_partitions: bo
     the queues in `:limited`, and the states of the limit keys in `:keys`.
     """
     now = ":now" if binds_time else syntax.now
-    priorities = " UNION ALL ".join(f"SELECT {priority} AS priority" for priority in range(10))
-    runs = (
-        f"FROM actorjobs_runs {syntax.index_hint.format('actorjobs_runs_due')} WHERE namespace = :ns AND queue = q.name"
-    )
-    is_polled = f"q.namespace = :ns AND (:has_all = 1 OR {syntax.in_list.format(column='q.name', name='queues')})"
-    in_order = "/*!80000 queue, state, partition_key, */ priority, available_at"  # See `_IN_ORDER`.
-    due = " UNION ALL ".join(
-        f"""
-  SELECT q.name, (SELECT {syntax.lookup_hint} available_at {runs} AND {waiting} AND partition_key = ''
-    AND priority = levels.priority AND available_at >= :since ORDER BY {in_order} LIMIT 1) AS at
-  FROM actorjobs_queues q CROSS JOIN ({priorities}) levels WHERE {is_polled}"""
-        for waiting in syntax.is_waiting
-    )
-    sources = {f"partitions{index}": f"{runs} AND {waiting}" for index, waiting in enumerate(syntax.is_waiting)}
-    has_partitions = " OR ".join(f"{_last_partition_sql(syntax, source)} > ''" for source in sources.values())
     with_clause = ""
-    limited = f"""SELECT 'partition_key', q.name, '{_MORE}', 0, NULL FROM actorjobs_queues q
-  WHERE {is_polled} AND {int(is_full_scan)} = 1 AND ({has_partitions})"""
+    partition_rows = _select_partitioned_queues(syntax, is_full_scan=is_full_scan)
     if with_partitions:
-        is_limited = syntax.in_list.format(column="q.name", name="limited")
-        with_clause = "WITH RECURSIVE " + ", ".join(
-            _partitions_cte(syntax, *item, f"{is_polled} AND {is_limited}") for item in sources.items()
-        )
-        key_text = syntax.as_text.format("found")
-        partitions = (
-            f"SELECT 'partition_key', name, {key_text}, 0, NULL FROM {table} WHERE found <> ''" for table in sources
-        )
-        limited += f""" AND NOT ({is_limited})
-UNION ALL {" UNION ALL ".join(partitions)}
-UNION ALL SELECT 'working', partition_key, '', count(*), max(claimed_at) FROM actorjobs_runs
-  WHERE claimed_by IN (SELECT id FROM actorjobs_workers WHERE namespace = :ns) AND state = 'running'
-    AND partition_key <> ''
-  GROUP BY partition_key
-UNION ALL SELECT 'key', name, state, 0, NULL FROM actorjobs_limit_keys
-  WHERE namespace = :ns AND {syntax.in_list.format(column="name", name="keys")}"""
+        with_clause = "WITH RECURSIVE " + ", ".join(_build_partitions_ctes(syntax))
+        partition_rows += f" AND NOT ({_is_limited_sql(syntax)}) UNION ALL {_select_snapshot(syntax)}"
     is_owned = f"claimed_by = :owner AND {RUNNING_SQL}"
     if not is_full_scan:  # The CASE keeps the planner on the primary key.
         is_owned = f"{syntax.in_ids} AND CASE WHEN {is_owned} THEN 1 ELSE 0 END = 1"
     sql = f"""{with_clause}
 SELECT 'now' AS kind, '' AS name, '' AS text, 0 AS number, {"NULL" if binds_time else now} AS at
-UNION ALL SELECT 'due', d.name, NULL, 0, min(d.at) FROM ({due}) d WHERE d.at IS NOT NULL GROUP BY d.name
-UNION ALL {limited}
+UNION ALL SELECT 'due', d.name, NULL, 0, min(d.at) FROM ({_select_due_times(syntax)}) d
+  WHERE d.at IS NOT NULL GROUP BY d.name
+UNION ALL {partition_rows}
 UNION ALL SELECT CASE WHEN is_paused THEN 'paused' ELSE 'scaled' END, name, reason, concurrency, NULL
   FROM actorjobs_queues WHERE namespace = :ns AND (is_paused OR concurrency IS NOT NULL)
 UNION ALL SELECT 'limit', name, rule, 0, NULL FROM actorjobs_limit_settings WHERE namespace = :ns
@@ -121,6 +121,64 @@ UNION ALL SELECT 'dependencies', '', '', 0, NULL FROM (SELECT 1 AS one) one
     return statement(syntax, sql)
 
 
+def _is_polled_sql(syntax: SqlSyntax) -> str:
+    """Build the condition that the poll covers the queue `q`."""
+    is_requested = syntax.in_list.format(column="q.name", name="queues")
+    return f"q.namespace = :ns AND (:has_all = 1 OR {is_requested})"
+
+
+def _is_limited_sql(syntax: SqlSyntax) -> str:
+    """Build the condition that the poll lists the partitions of the queue `q`."""
+    return syntax.in_list.format(column="q.name", name="limited")
+
+
+def _list_waiting_ranges(syntax: SqlSyntax) -> list[str]:
+    """Return the `FROM` and `WHERE` clauses for the waiting runs of the queue `q`, per index range."""
+    due_index = syntax.index_hint.format("actorjobs_runs_due")
+    return [
+        f"FROM actorjobs_runs {due_index} WHERE namespace = :ns AND queue = q.name AND {is_waiting}"
+        for is_waiting in syntax.is_waiting
+    ]
+
+
+def _select_due_times(syntax: SqlSyntax) -> str:
+    """Build a query for the first due time of the unpartitioned runs, per queue and priority."""
+    priorities = " UNION ALL ".join(f"SELECT {priority} AS priority" for priority in range(10))
+    queries: list[str] = []
+    for runs in _list_waiting_ranges(syntax):
+        # See `_IN_ORDER` for the SQL comment.
+        queries.append(f"""
+  SELECT q.name, (
+    SELECT {syntax.lookup_hint} available_at {runs}
+      AND partition_key = '' AND priority = levels.priority AND available_at >= :since
+    ORDER BY /*!80000 queue, state, partition_key, */ priority, available_at LIMIT 1) AS at
+  FROM actorjobs_queues q CROSS JOIN ({priorities}) levels WHERE {_is_polled_sql(syntax)}""")
+    return " UNION ALL ".join(queries)
+
+
+def _select_partitioned_queues(syntax: SqlSyntax, *, is_full_scan: bool) -> str:
+    """Build a query for the queues that have partitioned runs. It ends with its `WHERE` condition."""
+    probes = [f"{_last_partition_sql(syntax, runs)} > ''" for runs in _list_waiting_ranges(syntax)]
+    return f"""SELECT 'partition_key', q.name, '{_MORE}', 0, NULL FROM actorjobs_queues q
+  WHERE {_is_polled_sql(syntax)} AND {int(is_full_scan)} = 1 AND ({" OR ".join(probes)})"""
+
+
+def _select_snapshot(syntax: SqlSyntax) -> str:
+    """Build a query for the rows of `PartitionSnapshot`, which reads `_build_partitions_ctes`."""
+    key_text = syntax.as_text.format("found")
+    in_keys = syntax.in_list.format(column="name", name="keys")
+    partitions = [
+        f"SELECT 'partition_key', name, {key_text}, 0, NULL FROM partitions{index} WHERE found <> ''"
+        for index in range(len(syntax.is_waiting))
+    ]
+    return f"""{" UNION ALL ".join(partitions)}
+UNION ALL SELECT 'working', partition_key, '', count(*), max(claimed_at) FROM actorjobs_runs
+  WHERE claimed_by IN (SELECT id FROM actorjobs_workers WHERE namespace = :ns) AND state = 'running'
+    AND partition_key <> ''
+  GROUP BY partition_key
+UNION ALL SELECT 'key', name, state, 0, NULL FROM actorjobs_limit_keys WHERE namespace = :ns AND {in_keys}"""
+
+
 def _last_partition_sql(syntax: SqlSyntax, runs: str, offset: int = 0) -> str:
     """Build a scalar subquery for the last partition key of these runs.
 
@@ -133,7 +191,13 @@ def _last_partition_sql(syntax: SqlSyntax, runs: str, offset: int = 0) -> str:
   ORDER BY {_IN_ORDER.format("DESC")} LIMIT 1 OFFSET {offset})"""
 
 
-def _partitions_cte(syntax: SqlSyntax, table: str, runs: str, queues: str) -> str:
+def _build_partitions_ctes(syntax: SqlSyntax) -> list[str]:
+    """Build a `_build_partitions_cte` per index range."""
+    ranges = _list_waiting_ranges(syntax)
+    return [_build_partitions_cte(syntax, f"partitions{index}", runs) for index, runs in enumerate(ranges)]
+
+
+def _build_partitions_cte(syntax: SqlSyntax, table: str, runs: str) -> str:
     """Build a recursive CTE that lists each queue's partitions in descending order."""
     stop_cases = f"WHEN q.number = {MAX_POLLED_PARTITIONS} THEN '{_MORE}'"
     if not syntax.has_correlated_ranges:
@@ -142,7 +206,8 @@ def _partitions_cte(syntax: SqlSyntax, table: str, runs: str, queues: str) -> st
         stop_cases += f""" WHEN q.number = 1 AND {_last_partition_sql(syntax, runs, MAX_SCANNED_RUNS)} > ''
     THEN CASE WHEN q.found = {first} THEN '' ELSE '{_MORE}' END"""
     return f"""{table} (name, found, number) AS (
-  SELECT q.name, coalesce({_last_partition_sql(syntax, runs)}, ''), 1 FROM actorjobs_queues q WHERE {queues}
+  SELECT q.name, coalesce({_last_partition_sql(syntax, runs)}, ''), 1 FROM actorjobs_queues q
+  WHERE {_is_polled_sql(syntax)} AND {_is_limited_sql(syntax)}
   UNION ALL SELECT q.name, CASE {stop_cases}
     ELSE {_last_partition_sql(syntax, f"{runs} AND partition_key < q.found")} END, q.number + 1
   FROM {table} q WHERE q.found NOT IN ('', '{_MORE}'))"""
@@ -164,12 +229,10 @@ class PartitionSnapshot:
 
     @property
     def keys(self) -> set[str]:
-        return {
-            key
-            for partitions in self.partitions.values()
-            for partition_key in partitions
-            for key in PartitionKey.parse(partition_key).limit_keys
-        }
+        keys: set[str] = set()
+        for partition_keys in self.partitions.values():
+            keys |= collect_limit_keys(partition_keys)
+        return keys
 
     def available_in(self, limits: Partitions, now: int) -> dict[str, float]:
         """Return the seconds until any partition can start a run, by queue.
@@ -177,16 +240,24 @@ class PartitionSnapshot:
         A queue is omitted if each of its partitions is paused or must wait for a
         running run to finish. `now` is in microseconds since the epoch.
         """
-        seconds = dict.fromkeys(self.keys, 0.0)
-        for key in seconds:
-            if (rule := limits.rule(key)) is not None:
-                at = Limiter.load(rule, self.states.get(key), self.running[key], now).available_at
-                seconds[key] = math.inf if at is None else (at - now) / SECOND
-        delays = {
-            queue: min(
-                max((seconds[key] for key in PartitionKey.parse(partition_key).limit_keys), default=0.0)
-                for partition_key in partitions
-            )
-            for queue, partitions in self.partitions.items()
-        }
-        return {queue: at for queue, at in delays.items() if at < math.inf}
+        key_delays = {key: self._compute_delay(limits, key, now) for key in self.keys}
+        delays: dict[str, float] = {}
+        for queue, partition_keys in self.partitions.items():
+            earliest = math.inf
+            for partition_key in partition_keys:
+                limit_keys = PartitionKey.parse(partition_key).limit_keys
+                slowest = max((key_delays[key] for key in limit_keys), default=0.0)
+                earliest = min(earliest, slowest)
+            if earliest < math.inf:
+                delays[queue] = earliest
+        return delays
+
+    def _compute_delay(self, limits: Partitions, key: str, now: int) -> float:
+        """Return the seconds until a limit key has capacity, or infinity if time alone does not free any."""
+        rule = limits.rule(key)
+        if rule is None:
+            return 0.0
+        available_at = Limiter.load(rule, self.states.get(key), self.running[key], now).available_at
+        if available_at is None:
+            return math.inf
+        return (available_at - now) / SECOND
