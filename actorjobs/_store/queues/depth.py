@@ -7,13 +7,14 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
-from sqlalchemy import Connection, Select, func, or_, select, update
+from sqlalchemy import Connection, Select, or_, select, update
 
 from actorjobs._jobs.partition_key import PARKED, PartitionKey, collect_limit_keys
 from actorjobs._model.claims import NextAttempt
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.limits.budgets import measure_demand
-from actorjobs._store.limits.keys import KeyLocks, load_limiters
+from actorjobs._store.limits.keys import KeyLocks, find_rules, load_limiters
+from actorjobs._store.limits.overrides import PARTITION_COUNTS, PartitionCount
 from actorjobs._store.schema.columns import force_index
 from actorjobs._store.schema.tables import queues, runs
 from actorjobs._store.sql.scan_cursor import PRIORITIES
@@ -41,17 +42,22 @@ class DepthStore(Repository):
         is_queue = queues.c.namespace == self._context.namespace, queues.c.name == queue
         if connection.execute(select(queues.c.is_paused).where(*is_queue)).scalar():
             return 0
-        due = self._select_due(connection, queue, runs.c.partition_key, func.count()).group_by(runs.c.partition_key)
+        due = self._restrict_to_due(connection, queue, PARTITION_COUNTS)
         # Listing the priorities lets the index skip the runs that are due later.
         plain = due.where(runs.c.partition_key == "", runs.c.priority.in_(range(PRIORITIES)))
-        rows: list[Any] = [*connection.execute(plain), *connection.execute(due.where(runs.c.partition_key > ""))]
-        counts: dict[str, int] = {row[0]: row[1] for row in rows}
+        partitioned = due.where(runs.c.partition_key > "")
+        counts: dict[str, int] = {}
+        for query in (plain, partitioned):
+            for row in PartitionCount.read_all(connection.execute(query).mappings()):
+                counts[row.partition_key] = row.run_count
         capacity = self._read_capacity(connection, queue, collect_limit_keys(counts))
         startable = 0
         for partition_key, count in counts.items():
             parsed = PartitionKey.parse(partition_key)
             keys = [key for key in parsed.limit_keys if key in capacity]
-            allowed = min([1 if parsed.order_key else count, *(capacity[key] for key in keys)])
+            allowed = 1 if parsed.order_key else count
+            for key in keys:
+                allowed = min(allowed, capacity[key])
             capacity.subtract(dict.fromkeys(keys, allowed))
             startable += allowed
         return startable
@@ -59,20 +65,21 @@ class DepthStore(Repository):
     @reads
     def list_due(self, connection: Connection, queue: str, *, offset: int, limit: int) -> Sequence[NextAttempt]:
         """List the next attempts of due runs, in index order."""
-        query = self._select_due(connection, queue, runs.c.queue, runs.c.job, runs.c.id, runs.c.attempt + 1)
+        next_attempts = select(runs.c.queue, runs.c.job, runs.c.id, runs.c.attempt + 1)
+        query = self._restrict_to_due(connection, queue, next_attempts)
         query = query.order_by(runs.c.partition_key, runs.c.priority, runs.c.available_at).offset(offset).limit(limit)
         return list(map(NextAttempt._make, connection.execute(query)))
 
-    def _select_due(self, connection: Connection, queue: str, *columns: Any) -> Select[Any]:
+    def _restrict_to_due(self, connection: Connection, queue: str, query: Select[*tuple[Any, ...]]) -> Select[Any]:
         context = self._context
         is_due = runs.c.available_at <= context.now(connection)
-        query = select(*columns).where(*context.is_waiting_in(queue), is_due, runs.c.partition_key < PARKED)
+        query = query.where(*context.is_waiting_in(queue), is_due, runs.c.partition_key < PARKED)
         return force_index(query, runs, "actorjobs_runs_due")
 
     def _read_capacity(self, connection: Connection, queue: str, keys: set[str]) -> Counter[str]:
         """Return how many runs may start for each limited key, without locking it."""
         context = self._context
-        rules = {key: rule for key in keys if (rule := context.partitions.rule(key)) is not None}
+        rules = find_rules(context, keys)
         if not rules:
             return Counter()
         running, now = KeyLocks(context).count_running(connection)
