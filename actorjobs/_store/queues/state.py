@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from sqlalchemy import (
     ColumnElement,
@@ -28,11 +28,12 @@ from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.run import RunState
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text
 from actorjobs._store.limits.overrides import row_to_setting
-from actorjobs._store.queues.poll import RECENT_CLAIM_SECONDS, PartitionSnapshot, build_poll_query
+from actorjobs._store.queues.poll import RECENT_CLAIM_SECONDS, PartitionSnapshot, PollRow, build_poll_query
 from actorjobs._store.records import SOON_SECONDS, PollResult, QueueInfo
 from actorjobs._store.reports import Backlog, QueueCounts
 from actorjobs._store.schema.columns import Values, force_index, to_micros
 from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, queues, runs
+from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.corruption import sanitize_row
 from actorjobs._store.sql.scan_cursor import PRIORITIES, ScanCursor
 
@@ -43,8 +44,40 @@ The fraction is small because a thousand idle workers may all be polling.
 """
 
 
-_Counts = defaultdict[str, tuple[int, int, float]]
-"""By queue, the number of runs, the number of due runs, and the oldest due run's age in seconds."""
+class _Counts(NamedTuple):
+    """The runs of a queue that match a condition."""
+
+    total: int = 0
+    ready: int = 0
+    """The number of runs that are due."""
+    oldest_age: float = 0.0
+    """The time since the oldest run became due, in seconds."""
+
+
+@dataclass(frozen=True)
+class _ConditionCount(TypedRow):
+    """The stored form of `_Counts`, for the condition at `condition_index`."""
+
+    condition_index: int
+    queue: str
+    total: int
+    ready: int
+    oldest_due_at: datetime | None
+
+
+@dataclass(frozen=True)
+class _QueueCount(TypedRow):
+    queue: str
+    run_count: int
+
+
+@dataclass(frozen=True)
+class _PauseState(TypedRow):
+    name: str
+    is_paused: bool
+
+
+_QUEUE_COUNTS = _QueueCount.select(runs, run_count=func.count()).group_by(runs.c.queue)
 
 
 class QueueStore(Repository):
@@ -108,68 +141,44 @@ class QueueStore(Repository):
         is `None`. Between full scans, only the runs in `claimed` are checked for cancellations.
         """
         dialect = self._context.dialect
-        clock = self._context.clock
+        syntax = dialect.syntax
         search = self._cursor.begin()
-        values = {"ns": self._context.namespace, "owner": owner, "queues": dialect.syntax.pack(names or ())}
         since = search.since[0]
         expiry_since = min(since, self._overdue_since or since)
-        values |= {"since": since, "expiry_since": expiry_since, "has_all": int(names is None)}
-        values |= {
-            "limited": dialect.syntax.pack(list(self._snapshot.partitions)),
-            "keys": dialect.syntax.pack(list(self._snapshot.keys)),
+        values = {
+            "ns": self._context.namespace,
+            "owner": owner,
+            "queues": syntax.pack(names or ()),
+            "has_all": int(names is None),
+            "since": since,
+            "expiry_since": expiry_since,
+            "limited": syntax.pack(list(self._snapshot.partitions)),
+            "keys": syntax.pack(list(self._snapshot.keys)),
         }
         if not search.is_complete:
-            values["ids"] = dialect.syntax.pack_ids(claimed)
+            values["ids"] = syntax.pack_ids(claimed)
         statement = build_poll_query(
-            dialect.syntax,
+            syntax,
             binds_time=dialect.binds_time,
             with_partitions=bool(self._snapshot.partitions),
             is_full_scan=search.is_complete,
         )
-        rows = connection.execute(statement, values | dialect.time_parameters())
-        entries: list[tuple[Any, ...]] = [tuple(row) for row in rows]
-        [moment] = (entry[-1] for entry in entries if entry[0] == "now")
-        to_datetime = dialect.syntax.to_datetime
-        now = clock.now() if dialect.binds_time else to_datetime(moment)
+        rows = [PollRow.read(syntax, row) for row in connection.execute(statement, values | dialect.time_parameters())]
+        [database_time] = (row.at for row in rows if row.kind == "now")
+        now = database_time or self._context.clock.now()
         self._cursor.end(search, (), now)
-        result = PollResult(due={}, limited=set(), queues={}, limits={}, cancel={}, sweeps=set(), is_dead=False)
+
+        result, snapshot = _read_poll(rows, now)
         if search.is_complete:
-            self._has_running = any(entry[0] == "running" for entry in entries)
+            self._has_running = any(row.kind == "running" for row in rows)
         if self._has_running:
             result.sweeps.add("reconcile")
-        snapshot = PartitionSnapshot()
-        for kind, name, text, number, at in entries:
-            seconds = 0.0 if at is None else (to_datetime(at) - now).total_seconds()
-            match kind:
-                case "due":
-                    result.due[name] = seconds
-                case "partition_key":
-                    snapshot.partitions[name].append(text)
-                case "working":
-                    if seconds <= -RECENT_CLAIM_SECONDS:
-                        snapshot.running.update(dict.fromkeys(PartitionKey.parse(name).limit_keys, number))
-                case "key":
-                    snapshot.states[name] = text
-                case "paused" | "scaled":
-                    queue = {"name": name, "is_paused": kind == "paused", "concurrency": number, "reason": text}
-                    result.queues[name] = _row_to_queue(queue)
-                case "limit":
-                    result.limits[name] = row_to_setting({"name": name, "rule": text, "reason": None}).rule
-                case "dead":
-                    result.is_dead = True
-                case "running":
-                    if name:
-                        result.cancel[name] = bool(number)
-                case "now":
-                    pass
-                case _:
-                    if kind != "schedules" or (at is not None and seconds < SOON_SECONDS):
-                        result.sweeps.add(kind)
         self._overdue_since = expiry_since if "expiry" in result.sweeps else None
         available_in = snapshot.available_in(self._context.partitions, to_micros(now))
         self._snapshot = snapshot
         result.limited.update(snapshot.partitions)
-        result.due |= {queue: min(seconds, result.due.get(queue, seconds)) for queue, seconds in available_in.items()}
+        for queue, seconds in available_in.items():
+            result.due[queue] = min(seconds, result.due.get(queue, seconds))
         return result
 
     @reads
@@ -184,19 +193,20 @@ class QueueStore(Repository):
         dead = self._count_in_state(connection, RunState.DEAD_LETTERED)
         waiting, running = self._count_by_queue(connection, WAITING_SQL, RUNNING_SQL, now=now)
         scheduled = self._count_scheduled(connection)
-        query = select(queues.c.name, queues.c.is_paused).where(queues.c.namespace == self._context.namespace)
-        is_paused = {str(row.name): bool(row.is_paused) for row in connection.execute(query)}
+        query = _PauseState.select(queues).where(queues.c.namespace == self._context.namespace)
+        declared = _PauseState.read_all(connection.execute(query).mappings())
+        is_paused = {str(row.name): bool(row.is_paused) for row in declared}
 
         def build_counts(name: str) -> QueueCounts:
-            total, ready, age = waiting[name]
+            counts = waiting.get(name, _Counts())
             return QueueCounts(
-                ready=ready,
-                oldest_age=age,
-                scheduled=max(total - ready - retrying.get(name, 0), 0),
+                ready=counts.ready,
+                oldest_age=counts.oldest_age,
+                scheduled=max(counts.total - counts.ready - retrying.get(name, 0), 0),
                 retrying=retrying.get(name, 0),
-                running=running[name][0],
+                running=running.get(name, _Counts()).total,
                 dead_lettered=dead.get(name, 0),
-                ready_retries=min(due_retries.get(name, 0), ready),
+                ready_retries=min(due_retries.get(name, 0), counts.ready),
                 is_paused=is_paused.get(name, False),
             )
 
@@ -212,13 +222,13 @@ class QueueStore(Repository):
         """
         context = self._context
         names = self._find_names(connection)
-        due = self._select_from_index(runs.c.queue, func.count()).where(as_indexed(WAITING_SQL)).group_by(runs.c.queue)
+        due = self._use_due_index(_QUEUE_COUNTS).where(as_indexed(WAITING_SQL))
         due = due.where(runs.c.queue.in_(names), runs.c.available_at <= context.now(connection))
         plain = due.where(runs.c.partition_key == "", runs.c.priority.in_(range(PRIORITIES)))
         partitioned = due.where(runs.c.partition_key > "")
         counts: Counter[str] = Counter()
-        for queue, count in map(tuple[Any, ...], connection.execute(union_all(plain, partitioned))):
-            counts[str(queue)] += count
+        for row in _QueueCount.read_all(connection.execute(union_all(plain, partitioned)).mappings()):
+            counts[str(row.queue)] += row.run_count
         return counts
 
     @reads
@@ -230,20 +240,24 @@ class QueueStore(Repository):
         context = self._context
         names: set[str] = set()
         last = ""
-        next_queue = self._select_from_index(runs.c.queue).where(runs.c.queue > bindparam("last"))
+        next_queue = self._use_due_index(select(runs.c.queue)).where(runs.c.queue > bindparam("last"))
         next_queue = next_queue.order_by(runs.c.queue).limit(1)
         if context.dialect.syntax.has_partial_indexes:  # Otherwise, this would read all finished runs.
             next_queue = next_queue.where(as_indexed(WAITING_SQL))
-        while (last := str(connection.execute(next_queue, {"last": last}).scalar() or "")) and last not in names:
-            names.add(last)  # A corrupt name can repeat, which ends the loop and hides later names.
-        names.update(map(str, connection.scalars(select(queues.c.name).where(queues.c.namespace == context.namespace))))
+        while True:
+            last = str(connection.execute(next_queue, {"last": last}).scalar() or "")
+            if not last or last in names:  # A corrupt name can repeat, which hides later names.
+                break
+            names.add(last)
+        declared = connection.scalars(select(queues.c.name).where(queues.c.namespace == context.namespace))
+        names.update(map(str, declared))
         return sorted(names)
 
-    def _select_from_index(self, *columns: Any) -> Select[Any]:
-        query = select(*columns).where(runs.c.namespace == self._context.namespace)
+    def _use_due_index(self, query: Select[*tuple[Any, ...]]) -> Select[Any]:
+        query = query.where(runs.c.namespace == self._context.namespace)
         return force_index(query, runs, "actorjobs_runs_due")
 
-    def _count_by_queue(self, connection: Connection, *conditions: str, now: datetime) -> list[_Counts]:
+    def _count_by_queue(self, connection: Connection, *conditions: str, now: datetime) -> list[dict[str, _Counts]]:
         """Return the counts by queue, once per condition.
 
         Each condition must have its own index. All conditions are counted in one
@@ -251,16 +265,20 @@ class QueueStore(Repository):
         """
         in_namespace = runs.c.namespace == self._context.namespace
         is_due = runs.c.available_at <= now  # The index of waiting runs has their due times but not their states.
-        stats = func.count(case((is_due, 1))), func.min(case((is_due, runs.c.available_at)))
-        queries = [
-            select(literal_column(str(index), Integer), runs.c.queue, func.count(), *stats)
-            .where(in_namespace, as_indexed(condition))
-            .group_by(runs.c.queue)
-            for index, condition in enumerate(conditions)
-        ]
-        counts = [_Counts(lambda: (0, 0, 0.0)) for _ in conditions]
-        for index, queue, total, ready, since in map(tuple[Any, ...], connection.execute(union_all(*queries))):
-            counts[index][str(queue)] = total, ready, max((now - (since or now)).total_seconds(), 0.0)
+        queries: list[Select[Any]] = []
+        for index, condition in enumerate(conditions):
+            query = _ConditionCount.select(
+                runs,
+                condition_index=literal_column(str(index), Integer),
+                total=func.count(),
+                ready=func.count(case((is_due, 1))),
+                oldest_due_at=func.min(case((is_due, runs.c.available_at))),
+            )
+            queries.append(query.where(in_namespace, as_indexed(condition)).group_by(runs.c.queue))
+        counts: list[dict[str, _Counts]] = [{} for _ in conditions]
+        for row in _ConditionCount.read_all(connection.execute(union_all(*queries)).mappings()):
+            age = now - (row.oldest_due_at or now)
+            counts[row.condition_index][str(row.queue)] = _Counts(row.total, row.ready, max(age.total_seconds(), 0.0))
         return counts
 
     def _count_scheduled(self, connection: Connection) -> int:
@@ -274,9 +292,9 @@ class QueueStore(Repository):
     ) -> dict[str, int]:
         """Count the runs in a state, by queue."""
         in_state = (runs.c.namespace == self._context.namespace, as_indexed(LISTED_SQL), runs.c.state == state.value)
-        query = select(runs.c.queue, func.count()).where(*in_state, *conditions).group_by(runs.c.queue)
-        rows: Sequence[Any] = connection.execute(force_index(query, runs, "actorjobs_runs_listed")).all()
-        return {str(row[0]): row[1] for row in rows}
+        query = force_index(_QUEUE_COUNTS.where(*in_state, *conditions), runs, "actorjobs_runs_listed")
+        rows = _QueueCount.read_all(connection.execute(query).mappings())
+        return {str(row.queue): row.run_count for row in rows}
 
     @reads
     def list(self, connection: Connection, *, count_waiting: bool = True) -> Sequence[QueueInfo]:
@@ -286,18 +304,64 @@ class QueueStore(Repository):
         `count_waiting=False` to skip it.
         """
         query = select(queues).where(queues.c.namespace == self._context.namespace)
-        conditions = [RUNNING_SQL, WAITING_SQL] if count_waiting else [RUNNING_SQL]
         now = self._context.now(connection)
-        running, *rest = self._count_by_queue(connection, *conditions, now=now)
-        waiting = rest[0] if rest else _Counts(lambda: (0, 0, 0.0))
+        waiting: dict[str, _Counts] = {}
+        if count_waiting:
+            running, waiting = self._count_by_queue(connection, RUNNING_SQL, WAITING_SQL, now=now)
+        else:
+            [running] = self._count_by_queue(connection, RUNNING_SQL, now=now)
         declared = {str(row["name"]): row for row in connection.execute(query).mappings()}
 
         def build_info(name: str) -> QueueInfo:
-            total, ready, age = waiting[name]
+            counts = waiting.get(name, _Counts())
             settings = _row_to_queue(declared.get(name, {"name": name}))
-            return replace(settings, waiting=total, ready=ready, oldest_age=age, running=running[name][0])
+            return replace(
+                settings,
+                waiting=counts.total,
+                ready=counts.ready,
+                oldest_age=counts.oldest_age,
+                running=running.get(name, _Counts()).total,
+            )
 
         return [build_info(name) for name in sorted({*declared, *waiting, *running})]
+
+
+def _read_poll(rows: Sequence[PollRow], now: datetime) -> tuple[PollResult, PartitionSnapshot]:
+    """Sort the rows of a poll by kind. The result does not include the partitioned runs yet."""
+    result = PollResult(due={}, limited=set(), queues={}, limits={}, cancel={}, sweeps=set(), is_dead=False)
+    snapshot = PartitionSnapshot()
+    for row in rows:
+        seconds = 0.0 if row.at is None else (row.at - now).total_seconds()
+        match row.kind:
+            case "now":
+                pass
+            case "due":
+                result.due[row.name] = seconds
+            case "partition_key":
+                snapshot.partitions[row.name].append(row.text or "")
+            case "working":
+                if seconds <= -RECENT_CLAIM_SECONDS:
+                    limit_keys = PartitionKey.parse(row.name).limit_keys
+                    snapshot.running.update(dict.fromkeys(limit_keys, row.number or 0))
+            case "key":
+                snapshot.states[row.name] = row.text
+            case "paused" | "scaled":
+                is_paused = row.kind == "paused"
+                queue = {"name": row.name, "is_paused": is_paused, "concurrency": row.number, "reason": row.text}
+                result.queues[row.name] = _row_to_queue(queue)
+            case "limit":
+                result.limits[row.name] = row_to_setting({"name": row.name, "rule": row.text, "reason": None}).rule
+            case "dead":
+                result.is_dead = True
+            case "running":
+                if row.name:
+                    result.cancel[row.name] = bool(row.number)
+            case "schedules":
+                if row.at is not None and seconds < SOON_SECONDS:
+                    result.sweeps.add(row.kind)
+            case _:
+                result.sweeps.add(row.kind)
+    return result, snapshot
 
 
 def _row_to_queue(row: Values) -> QueueInfo:
