@@ -23,8 +23,9 @@ HANDLER_MODULES = ("_codec", "_jobs", "_model", "_support", "events", "telemetry
 CLIENT_MODULES = (*HANDLER_MODULES, "_admin", "_brokers", "_runtime", "_store", "_worker.journal")
 WORKER_MODULES = (*CLIENT_MODULES, "_engine", "_worker")
 
-_DRIVER_PACKAGES = ("_brokers.rabbitmq", "_store.backends")
-"""The packages with optional dependencies. Opening a runtime imports what it needs."""
+# These packages have optional dependencies. Opening a runtime imports what it needs.
+_RABBITMQ = "_brokers.rabbitmq"
+_BACKENDS = "_store.backends"
 
 _locks: dict[int, RLock] = {}
 """The lock of each process by PID, because a fork may inherit a lock that is held.
@@ -71,9 +72,15 @@ def preload(*names: str) -> None:
     could load the files of another release during a deploy.
     """
     for name in names:
-        if name not in _DRIVER_PACKAGES:
-            path = getattr(import_module(f"actorjobs.{name}"), "__path__", ())
-            preload(*(module.name for module in iter_modules(path, f"{name}.")))
+        if name == _RABBITMQ:
+            continue
+        path = getattr(import_module(f"actorjobs.{name}"), "__path__", ())
+        submodules = iter_modules(path, f"{name}.")
+        if name == _BACKENDS:
+            # Opening a store does not import these statements, and they need no driver.
+            preload(*(f"{backend.name}.partitions" for backend in submodules if backend.ispkg))
+        else:
+            preload(*(module.name for module in submodules))
 
 
 def import_object(name: str) -> Any:
