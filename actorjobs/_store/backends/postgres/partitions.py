@@ -66,8 +66,7 @@ CROSS JOIN LATERAL (
         AND partition_key > found.partition_key AND partition_key < each_before AND {_CLAIMABLE}
       ORDER BY partition_key, priority, available_at LIMIT 1) following
     WHERE number < :most)
-  SELECT partition_key, id FROM found ORDER BY number) found
-LIMIT (SELECT CAST(:most AS int))"""
+  SELECT partition_key, id FROM found ORDER BY number) found LIMIT (SELECT CAST(:most AS int))"""
 
 # List the partitioned runs that would be claimable if they were not poison candidates.
 _FIND_POISON_CANDIDATES = f"""
@@ -158,8 +157,7 @@ CROSS JOIN LATERAL (
   SELECT partition_key, available_at, id FROM actorjobs_runs
   WHERE namespace = :ns AND queue = (SELECT CAST(:queue AS text)) AND {WAITING_SQL}
     AND partition_key = (SELECT CAST(each_key AS text)) AND available_at >= each_since AND {_CLAIMABLE}
-  ORDER BY priority, available_at LIMIT (SELECT CAST(each_most AS int))) found
-LIMIT :most"""
+  ORDER BY priority, available_at LIMIT (SELECT CAST(each_most AS int))) found LIMIT :most"""
 
 # Lock runs and read their costs.
 _LOCK_COSTS = f"""
@@ -276,8 +274,7 @@ CROSS JOIN LATERAL (
   SELECT partition_key, available_at, id, lost_attempts, timeout, length(payload) FROM actorjobs_runs
   WHERE namespace = :ns AND queue = (SELECT CAST(:queue AS text)) AND {WAITING_SQL}
     AND partition_key = (SELECT CAST(each_key AS text)) AND {_CLAIMABLE}
-  ORDER BY priority, available_at LIMIT (SELECT CAST(each_most AS int)) FOR UPDATE SKIP LOCKED) found
-LIMIT :most"""
+  ORDER BY priority, available_at LIMIT (SELECT CAST(each_most AS int)) FOR UPDATE SKIP LOCKED) found LIMIT :most"""
 
 
 class PostgresPartitionSql(PartitionSql):
