@@ -46,6 +46,11 @@ def fetch_among(connection: Connection, query: Any, column: ColumnElement[Any], 
     return [row for page in pages for row in connection.execute(_restrict(query, column), {"ids": page}).mappings()]
 
 
+def fetch_ids(connection: Connection, query: Any, column: ColumnElement[Any], values: Iterable[str]) -> list[str]:
+    """Call `fetch_among` for a query that selects only `id`, and return the IDs."""
+    return [row["id"] for row in fetch_among(connection, query, column, values)]
+
+
 @cache_per_query
 def _restrict(query: Any, column: ColumnElement[Any]) -> Any:
     return query.where(among(column))

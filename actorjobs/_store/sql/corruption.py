@@ -12,7 +12,7 @@ import math
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import orjson
 from sqlalchemy import Boolean, Double, Table
@@ -34,6 +34,9 @@ from actorjobs._store.schema.columns import (
     UtcDateTime,
     Values,
 )
+from actorjobs._store.schema.typed_row import TypedRow
+
+R = TypeVar("R", bound=TypedRow)
 
 MAX_INTEGER = 2**53
 _ENUM_COLUMNS: Mapping[tuple[str, str], tuple[Iterable[str], str]] = {
@@ -102,6 +105,16 @@ def sanitize_row(table: Table, row: Values) -> tuple[Values, list[str]]:
     if not replacements:
         return row, []
     return {**row, **replacements}, [f"{name} cannot be read" for name in replacements]
+
+
+def read_sanitized(row_type: type[R], table: Table, rows: Iterable[Values]) -> list[R]:
+    """Build typed rows with their invalid values replaced."""
+    return [row_type.read(sanitize_row(table, row)[0]) for row in rows]
+
+
+def read_json(text: str | None, kind: type) -> Any:
+    """Parse stored JSON, or return `None` if it is null, invalid, or not of type `kind`."""
+    return read_json_column({"value": text}, "value", kind, [])
 
 
 def read_json_column(row: Values, name: str, kind: type, corruption: list[str]) -> Any:
