@@ -405,15 +405,17 @@ def step_digest(idempotency_key: str, step: str) -> str:
     return sha256(f"{idempotency_key}/{step}".encode()).hexdigest()[:24]
 
 
-def with_outcome(entry: Entry, run: Mapping[Any, Any], cause: str | None) -> Entry:
-    """Complete a wait with the `id`, `state`, `reason`, and encoded `result` of a finished run."""
-    entry = entry._replace(other_run=run["id"] if is_run_id(run["id"]) else NIL_ID)
-    if run["state"] != RunState.SUCCEEDED:
-        message = f"Run {run['id']} {describe_state(run['state'])}" + (f": {cause}" if cause else ".")
+def with_outcome(
+    entry: Entry, *, run_id: str, state: str, reason: str | None, result: str | None, cause: str | None
+) -> Entry:
+    """Complete a wait with the outcome of a finished run, whose `result` is encoded."""
+    entry = entry._replace(other_run=run_id if is_run_id(run_id) else NIL_ID)
+    if state != RunState.SUCCEEDED:
+        message = f"Run {run_id} {describe_state(state)}" + (f": {cause}" if cause else ".")
         error = {"name": "RunFailed", "message": message}
-    elif is_result_rejected(run["state"], run["reason"]):
-        message = f"Run {run['id']} succeeded, but its result could not be stored. See its error."
+    elif is_result_rejected(state, reason):
+        message = f"Run {run_id} succeeded, but its result could not be stored. See its error."
         error = {"name": "ResultInvalid", "message": message}
     else:
-        return entry._replace(state=StepState.DONE.value, result=run["result"] or "null")
-    return entry._replace(state=StepState.FAILED.value, error=orjson.dumps(error | {"state": run["state"]}).decode())
+        return entry._replace(state=StepState.DONE.value, result=result or "null")
+    return entry._replace(state=StepState.FAILED.value, error=orjson.dumps(error | {"state": state}).decode())

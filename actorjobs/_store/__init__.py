@@ -15,7 +15,8 @@ Every operation follows these rules:
   `tests/store/round_trips`.
 - Make decisions on a `TypedRow` (`schema/typed_row.py`), and build the query from that
   type. Untyped `Values` are only for parameters, for conversion to model objects, and for
-  the statements that insert, claim, and settle runs.
+  the statements that insert, claim, and settle runs. The shared types for runs are in
+  `sql/run_types.py`.
 - Lock runs by ID, with `lock_rows`. To lock the holder of a key, use `fetch_holders`
   (`versions/keys.py`), which first finds its ID. On MariaDB and MySQL, a lock taken
   through the key's index deadlocks with claims and settlements.

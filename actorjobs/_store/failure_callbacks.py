@@ -5,19 +5,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Sequence
 
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection
 
 from actorjobs._model.claims import Settlement
-from actorjobs._model.run import RunState
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.bulk import fetch_among
-from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.new_rows import NewRun, envelope_to_row
+from actorjobs._store.sql.run_types import RunStatus
 from actorjobs.errors import InvalidOption
 
 logger = logging.getLogger("actorjobs.store")
-
-_OUTCOMES = select(runs.c.id, runs.c.attempt, runs.c.state)
 
 
 class FailureCallbackHook:
@@ -31,15 +27,16 @@ class FailureCallbackHook:
 
     def apply(self, connection: Connection, settled: Sequence[Settlement]) -> Collection[str]:
         # A request to cancel the run overrides the settlement's decision.
-        rows = fetch_among(connection, _OUTCOMES, runs.c.id, {settlement.claim.run_id for settlement in settled})
-        dead_letters = {(row["id"], row["attempt"]) for row in rows if row["state"] == RunState.DEAD_LETTERED}
+        run_ids = {settlement.claim.run_id for settlement in settled}
+        stored = self._context.fetch_by_id(connection, RunStatus, run_ids)
+        dead_letters = {(run.id, run.attempt) for run in stored.values() if run.is_dead_letter}
         new: list[NewRun] = []
         for settlement in settled:
             claim = settlement.claim
             if settlement.callback is None or (claim.run_id, claim.attempt) not in dead_letters:
                 continue
             try:
-                new.append((settlement.callback, envelope_to_row(settlement.callback)))
+                new.append(NewRun(settlement.callback, envelope_to_row(settlement.callback)))
             except InvalidOption as error:  # A corrupt run must still be settled.
                 logger.error("Cannot create the on_failure run of run %s (%s): %s", claim.run_id, claim.job, error)
         if new:

@@ -36,7 +36,7 @@ from actorjobs._model.run import (
 )
 from actorjobs._model.streams import StreamEntry, parse_after, without_retracted
 from actorjobs._model.work_key import derive_run_key
-from actorjobs._store.sql.new_rows import add_timestamps, envelope_to_row
+from actorjobs._store.sql.new_rows import NewRun, add_timestamps, envelope_to_row
 from actorjobs.errors import (
     DuplicateRun,
     IdempotencyConflict,
@@ -69,7 +69,7 @@ class MemoryRun:
     """A run with its envelope, attempts, history, and stream."""
 
     def __init__(self, envelope: Envelope) -> None:
-        row = add_timestamps((envelope, envelope_to_row(envelope)), datetime.now(UTC), lambda time: time)
+        row = add_timestamps(NewRun(envelope, envelope_to_row(envelope)), datetime.now(UTC), lambda time: time)
         self.envelope = envelope
         self.fingerprint: str | None = row["fingerprint"]
         self.key_expires_at: datetime | None = row["key_expires_at"]

@@ -56,8 +56,8 @@ async def test_missing_claim_is_not_a_failure(sqlite_url: str, monkeypatch: pyte
     read_claimed = journal.read_claimed
     charges: list[int] = []
 
-    def hide_second_claim(connection: Any, query: Any, attempts: dict[str, int]) -> list[Any]:
-        return [] if 2 in attempts.values() else read_claimed(connection, query, attempts)
+    def hide_second_claim(connection: Any, query: Any, read: Any, attempts: dict[str, int]) -> list[Any]:
+        return [] if 2 in attempts.values() else read_claimed(connection, query, read, attempts)
 
     @aj.job("replication:order", retry=aj.Retry(attempts=1))
     async def fulfill(ctx: aj.DurableContext) -> int:

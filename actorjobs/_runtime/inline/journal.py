@@ -67,10 +67,12 @@ class MemoryJournal(JournalBackend):
         for run_id in wait.runs:
             if run := await self._find_finished(run_id):
                 result = orjson.dumps(run.result).decode()
-                row = {"id": run.id, "state": run.state, "reason": run.reason, "result": result}
                 error = run.errors[-1] if run.errors and run.state is RunState.DEAD_LETTERED else None
                 cause = run.reason if error is None else f"{error.name}: {error.message}"
-                return with_outcome(done._replace(source=run_id), row, cause)
+                entry = done._replace(source=run_id)
+                return with_outcome(
+                    entry, run_id=run.id, state=run.state, reason=run.reason, result=result, cause=cause
+                )
         return done if wait.is_due else wait.entry
 
     async def reject(self, entry: Entry, reason: str) -> bool:

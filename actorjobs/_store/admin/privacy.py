@@ -42,7 +42,7 @@ from actorjobs._store.schema.tables import (
     waits,
 )
 from actorjobs._store.sql.cipher import ENCRYPTABLE
-from actorjobs._store.streams import read_segment
+from actorjobs._store.streams import SegmentRow, read_segment
 from actorjobs._support.sequences import batched
 from actorjobs.errors import ActorJobsError
 
@@ -279,7 +279,7 @@ class PrivacyStore(Repository):
         """Yield a stream's values, including retracted ones, both as written and concatenated."""
         entries: list[StreamEntry] = []
         for row in rows:
-            segment = read_segment(row)
+            segment = read_segment(SegmentRow.read(row))
             if isinstance(segment, Exception):
                 yield from (text for _, text in self._extract_texts(row, ["value"]))
             else:

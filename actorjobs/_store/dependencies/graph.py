@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, TypeVar
 
 from sqlalchemy import (
     CTE,
@@ -16,6 +17,7 @@ from sqlalchemy import (
     Connection,
     FromClause,
     Integer,
+    Select,
     and_,
     bindparam,
     literal_column,
@@ -26,7 +28,7 @@ from sqlalchemy import (
 
 from actorjobs._model.callback_key import CALLBACK_KEY_PREFIX
 from actorjobs._model.run import BLOCKED_UNTIL, BatchState, RunState, parse_batch_id
-from actorjobs._store.schema.bulk import fetch_among
+from actorjobs._store.schema.bulk import fetch_among, fetch_ids
 from actorjobs._store.schema.columns import among, force_index, is_found
 from actorjobs._store.schema.tables import (
     HAS_STEPS_SQL,
@@ -39,6 +41,7 @@ from actorjobs._store.schema.tables import (
     steps,
     waits,
 )
+from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._support.sequences import batched
 
 BATCH_SIZE = 500
@@ -56,6 +59,44 @@ MAX_DEPTH = 100
 """The number of levels of the graph that a recursive query reads. MySQL allows 1,000."""
 
 
+@dataclass(frozen=True)
+class _Edge(TypedRow):
+    """A dependency, and its distance from the IDs at which a recursive query starts."""
+
+    depends_on_id: str
+    dependent_id: str
+    depth: int
+
+
+@dataclass(frozen=True)
+class _Dependent(_Edge):
+    """A dependency of a blocked run, or of a batch if `id` is `None`."""
+
+    id: str | None
+    batch: str | None
+
+
+@dataclass(frozen=True)
+class _UpstreamEdge(_Edge):
+    """A dependency, with the state of the run or the batch that it depends on."""
+
+    run_state: str | None
+    batch_state: str | None
+
+    @property
+    def has_failed(self) -> bool:
+        return self.run_state == RunState.DEAD_LETTERED or self.batch_state == BatchState.FAILED
+
+
+@dataclass(frozen=True)
+class _Dependency(TypedRow):
+    depends_on_id: str
+    dependent_id: str
+
+
+E = TypeVar("E", bound=_Edge)
+
+
 def _walk(
     start: Column[str], end: Column[str], is_followed: Callable[[ColumnElement[str]], ColumnElement[bool]]
 ) -> CTE:
@@ -66,10 +107,11 @@ def _walk(
     return found.union(deeper.where(found.c.depth < MAX_DEPTH, is_followed(found.c[end.name])))
 
 
-def select_dependents(is_included: ColumnElement[bool]) -> Any:
+def select_dependents(row_type: type[TypedRow], is_included: ColumnElement[bool]) -> Select[Any]:
     """Select the dependencies on `ids`, and transitively on the runs that meet a condition.
 
-    A row has the dependent's `id` and `batch` if the dependent is a run.
+    The row type can have `depends_on_id`, `dependent_id`, `depth`, and the columns of the
+    dependent run, which are null if the dependent is a batch.
     """
 
     def is_followed(run_id: ColumnElement[str]) -> ColumnElement[bool]:
@@ -77,23 +119,23 @@ def select_dependents(is_included: ColumnElement[bool]) -> Any:
         return select(is_included).where(runs.c.id == run_id).scalar_subquery()
 
     found = _walk(dependencies.c.depends_on_id, dependencies.c.dependent_id, is_followed)
-    query = select(found, runs.c.id, runs.c.batch).outerjoin_from(found, runs, runs.c.id == found.c.dependent_id)
+    query = row_type.select(runs, **found.c).outerjoin_from(found, runs, runs.c.id == found.c.dependent_id)
     return query.where(or_(runs.c.id.is_(None), is_included))
 
 
-def _select_upstream(state: RunState | None = None) -> Any:
+def _select_upstream(state: RunState | None = None) -> Select[Any]:
     """Select the dependencies of `ids`, and transitively those of all runs or the runs in a state."""
 
     def is_followed(run_id: ColumnElement[str]) -> ColumnElement[bool]:
+        if state is None:
+            return ~among(run_id)
         of_run = select(runs.c.state).where(runs.c.id == run_id).scalar_subquery()
-        return ~among(run_id) if state is None else and_(~among(run_id), of_run == state.value)
+        return and_(~among(run_id), of_run == state.value)
 
     found = _walk(dependencies.c.dependent_id, dependencies.c.depends_on_id, is_followed)
-    states = (
-        select(table.c.state).where(table.c.id == found.c.depends_on_id).scalar_subquery().label(name)
-        for table, name in ((runs, "state"), (batches, "of_batch"))
-    )
-    return select(found, *states)
+    run_state = select(runs.c.state).where(runs.c.id == found.c.depends_on_id).scalar_subquery()
+    batch_state = select(batches.c.state).where(batches.c.id == found.c.depends_on_id).scalar_subquery()
+    return _UpstreamEdge.select(found, run_state=run_state, batch_state=batch_state)
 
 
 def _select_earlier_links() -> Any:
@@ -112,7 +154,7 @@ def _select_earlier_links() -> Any:
     return select(links).where(links.c.id.is_not(None)).order_by(links.c.depth.desc())
 
 
-_DEPENDENTS = select_dependents(and_(*IS_BLOCKED))
+_DEPENDENTS = select_dependents(_Dependent, and_(*IS_BLOCKED))
 _UPSTREAM = _select_upstream()
 _WAITING_UPSTREAM = _select_upstream(RunState.SCHEDULED)
 _EARLIER_LINKS = _select_earlier_links()
@@ -122,20 +164,20 @@ _BATCH_EDGES = (
     ),
     select(batches.c.parent, batches.c.id),
 )
-_DEPENDENCIES = select(dependencies)
+_DEPENDENCIES = _Dependency.select(dependencies)
 _JOURNALED = select(runs.c.id).where(text(HAS_STEPS_SQL))
 
 
 def find_journaled(connection: Connection, run_ids: Collection[str]) -> set[str]:
     """Return the IDs of the runs that have a journal."""
-    return {row["id"] for row in fetch_among(connection, _JOURNALED, runs.c.id, run_ids)}
+    return set(fetch_ids(connection, _JOURNALED, runs.c.id, run_ids))
 
 
 def find_dependents(connection: Connection, ids: Iterable[str]) -> defaultdict[str, set[str]]:
     """Return the IDs of the runs and batches that depend directly on each of these IDs."""
     dependents = defaultdict[str, set[str]](set)
-    for row in fetch_among(connection, _DEPENDENCIES, dependencies.c.depends_on_id, ids):
-        dependents[row["depends_on_id"]].add(row["dependent_id"])
+    for row in _Dependency.read_all(fetch_among(connection, _DEPENDENCIES, dependencies.c.depends_on_id, ids)):
+        dependents[row.depends_on_id].add(row.dependent_id)
     return dependents
 
 
@@ -208,23 +250,39 @@ def find_current_link(connection: Connection, run_id: str) -> str:
     while depth == MAX_DEPTH and run_id not in seen:
         seen.add(run_id)
         link = connection.execute(_EARLIER_LINKS, {"run_id": run_id}).first()
-        run_id, depth = (link.id, link.depth) if link else (run_id, 0)
+        if link is None:
+            break
+        run_id, depth = link
     return run_id
 
 
+def _fetch_edges(connection: Connection, row_type: type[E], query: Select[Any], ids: Iterable[str]) -> list[E]:
+    """Return the rows of a recursive query that starts at these IDs."""
+    edges: list[E] = []
+    for chunk in batched(sorted(ids), BATCH_SIZE):
+        edges += row_type.read_all(connection.execute(query, {"ids": chunk}).mappings())
+    return edges
+
+
 def _traverse(
-    connection: Connection, query: Any, ids: Iterable[str], next_id: Callable[[Any], str | None]
-) -> Iterator[Any]:
-    """Yield the rows of a recursive query, continuing beyond `MAX_DEPTH` from the rows that have a `next_id`."""
+    connection: Connection,
+    row_type: type[E],
+    query: Select[Any],
+    ids: Iterable[str],
+    get_next_id: Callable[[E], str | None],
+) -> Iterator[E]:
+    """Yield the rows of a recursive query, continuing beyond `MAX_DEPTH` from the rows that have a next ID."""
     seen: set[str] = set()
     frontier = set(ids)
-    while pending := sorted(frontier - seen):
+    while pending := frontier - seen:
         seen |= frontier
-        for chunk in batched(pending, BATCH_SIZE):
-            for row in connection.execute(query, {"ids": chunk}):
-                if run_id := next_id(row):
-                    (frontier if row.depth == MAX_DEPTH else seen).add(run_id)
-                yield row
+        for edge in _fetch_edges(connection, row_type, query, pending):
+            next_id = get_next_id(edge)
+            if next_id and edge.depth == MAX_DEPTH:
+                frontier.add(next_id)
+            elif next_id:
+                seen.add(next_id)
+            yield edge
 
 
 def find_failed_dependencies(connection: Connection, run_ids: Collection[str]) -> dict[str, str]:
@@ -239,13 +297,13 @@ def find_failed_dependencies(connection: Connection, run_ids: Collection[str]) -
     dependents: defaultdict[str, list[str]] = defaultdict(list)
     causes: dict[str, str] = {}
 
-    def next_id(row: Any) -> str | None:
-        return row.depends_on_id if row.state == RunState.SCHEDULED else None
+    def get_next_id(edge: _UpstreamEdge) -> str | None:
+        return edge.depends_on_id if edge.run_state == RunState.SCHEDULED else None
 
-    for row in _traverse(connection, _WAITING_UPSTREAM, run_ids, next_id):
-        dependents[row.depends_on_id].append(row.dependent_id)
-        if row.state == RunState.DEAD_LETTERED or row.of_batch == BatchState.FAILED:
-            causes[row.depends_on_id] = row.depends_on_id
+    for edge in _traverse(connection, _UpstreamEdge, _WAITING_UPSTREAM, run_ids, get_next_id):
+        dependents[edge.depends_on_id].append(edge.dependent_id)
+        if edge.has_failed:
+            causes[edge.depends_on_id] = edge.depends_on_id
     affected = list(causes)
     for depends_on_id in affected:
         for dependent_id in dependents[depends_on_id]:
@@ -257,16 +315,23 @@ def find_failed_dependencies(connection: Connection, run_ids: Collection[str]) -
 
 def find_dependent_batches(connection: Connection, ids: Collection[str]) -> set[str]:
     """Return the batches that depend on these IDs, directly or through blocked runs."""
-    return find_affected(connection, ids)[1]
+    _, batch_ids = find_affected(connection, ids)
+    return batch_ids
 
 
 def find_affected(connection: Connection, ids: Collection[str]) -> tuple[set[str], set[str]]:
     """Return the runs that these IDs block directly, and all batches that depend on the IDs."""
     sources = set(ids)
-    rows = list(_traverse(connection, _DEPENDENTS, sources, lambda row: row.id))
-    blocked = {row.id for row in rows if row.id is not None and row.depends_on_id in sources}
-    adopters = {row.dependent_id for row in rows if row.id is None}
-    return blocked, adopters | {parse_batch_id(row.batch) for row in rows if row.batch is not None}
+    blocked_ids: set[str] = set()
+    batch_ids: set[str] = set()
+    for dependent in _traverse(connection, _Dependent, _DEPENDENTS, sources, lambda dependent: dependent.id):
+        if dependent.id is None:  # The dependent is a batch that has adopted the run.
+            batch_ids.add(dependent.dependent_id)
+        elif dependent.depends_on_id in sources:
+            blocked_ids.add(dependent.id)
+        if dependent.batch is not None:
+            batch_ids.add(parse_batch_id(dependent.batch))
+    return blocked_ids, batch_ids
 
 
 class Upstream:
@@ -276,11 +341,7 @@ class Upstream:
         self._edges: dict[str, set[str]] = {}
         frontier = set(ids)
         while frontier:
-            edges = [
-                edge
-                for chunk in batched(sorted(frontier), BATCH_SIZE)
-                for edge in connection.execute(_UPSTREAM, {"ids": chunk})
-            ]
+            edges = _fetch_edges(connection, _UpstreamEdge, _UPSTREAM, frontier)
             frontier.update(edge.depends_on_id for edge in edges if edge.depth < MAX_DEPTH)
             self._edges |= {source: set() for source in frontier}
             for edge in edges:
@@ -305,7 +366,9 @@ class Upstream:
 
     def find_dependents(self, target: str, ids: Collection[str]) -> set[str]:
         """Return those of `ids` that depend on `target`, which therefore must not depend on them."""
-        return {other for other in ids if target in self.walk([other])} if target in self.walk(ids) else set()
+        if target not in self.walk(ids):
+            return set()
+        return {other for other in ids if target in self.walk([other])}
 
     def _step(self, ids: Iterable[str]) -> set[str]:
         return {target for source in ids for target in self._edges.get(source, ())}

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import compress
-from typing import Any
+from operator import itemgetter
+from typing import Any, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, bindparam, case, exists, func, insert, literal_column, select, update
 from sqlalchemy.exc import IntegrityError
@@ -38,11 +39,20 @@ from actorjobs._store.context import (
 )
 from actorjobs._store.durable.inbox import PENDING, REJECTED, adopt_messages
 from actorjobs._store.durable.rewind import load_recovery
+from actorjobs._store.durable.rows import StepRow, WaitRow
 from actorjobs._store.durable.waits import WaitGroup, find_deadlocks, unregister
 from actorjobs._store.durable.wakeups import SUSPENDED_STATES, find_ready_waits, find_wake_delays, wake_later
 from actorjobs._store.engine.fresh_reads import read_claimed, read_fresh
 from actorjobs._store.run_locks import is_owned, lock_runs
-from actorjobs._store.schema.bulk import MAX_LIST_SIZE, delete_rows, fetch_among, update_all, update_rows, update_runs
+from actorjobs._store.schema.bulk import (
+    MAX_LIST_SIZE,
+    Change,
+    delete_rows,
+    fetch_among,
+    update_all,
+    update_rows,
+    update_runs,
+)
 from actorjobs._store.schema.columns import Values, among
 from actorjobs._store.schema.tables import (
     HAS_STEPS_SQL,
@@ -54,10 +64,11 @@ from actorjobs._store.schema.tables import (
     steps,
     waits,
 )
-from actorjobs._store.sql.cipher import COLUMNS
-from actorjobs._store.sql.corruption import read_json_column, sanitize_row
+from actorjobs._store.schema.typed_row import TypedRow
+from actorjobs._store.sql.corruption import read_json, read_sanitized
 from actorjobs._store.sql.database import RowLocked
-from actorjobs._store.sql.run_rows import read_error, read_names
+from actorjobs._store.sql.run_rows import read_error, read_hidden_fields
+from actorjobs._store.sql.run_types import LockedRun, RunId, RunStatus
 from actorjobs._store.user_transactions import TransactionalRepository
 from actorjobs._support.sequences import batched
 from actorjobs.errors import EncryptionKeyMissing, LeaseLost
@@ -65,23 +76,77 @@ from actorjobs.errors import EncryptionKeyMissing, LeaseLost
 KEY_RETENTION = timedelta(days=7)
 """The time that the key of a received message outlives its generation."""
 
-_ENCRYPTED = COLUMNS[steps.name]
 _IS_PENDING = steps.c.state == StepState.PENDING.value
 
 
 def _loaded_column(name: str) -> ColumnElement[Any]:
     """Select an entry's field. Replay rarely needs timestamps, which are slow to convert."""
     if name in ("due_at", "started_at"):
-        return case((_IS_PENDING | (steps.c.kind == StepKind.WAIT.value), steps.c[name]))
+        return case((_IS_PENDING | (steps.c.kind == StepKind.WAIT.value), steps.c[name])).label(name)
     return steps.c[name]
 
 
+_get_entry_fields = itemgetter(*Entry._fields)
+
+
+class _StoredEntry(NamedTuple):
+    """A run ID, an attempt number, and an entry that is not decrypted yet.
+
+    Every resumed attempt reads the whole journal, so this avoids building a `TypedRow` first.
+    """
+
+    id: str
+    attempt: int
+    entry: Entry | None
+    """The entry, or `None` in the only row of a run that has no journal."""
+
+    @classmethod
+    def read(cls, values: Values) -> _StoredEntry:
+        entry = None if values["name"] is None else Entry._make(_get_entry_fields(values))
+        return cls(values["id"], values["attempt"], entry)
+
+
+@dataclass(frozen=True)
+class _HasJournal(RunId):
+    attempt: int
+    has_journal: bool
+
+
+@dataclass(frozen=True)
+class _JournalStatus(RunId):
+    """The facts of a `Snapshot` besides the entries."""
+
+    attempt: int
+    is_cancel_requested: bool
+    changed_at: datetime | None
+    was_interrupted: bool
+
+
+@dataclass(frozen=True)
+class _AwaitedResult(RunStatus):
+    result: str | None
+
+
+@dataclass(frozen=True)
+class _SuspendedRun(LockedRun):
+    generation: int
+
+
+@dataclass(frozen=True)
+class _OldMessage(TypedRow):
+    id: str
+    key: str | None
+
+
 _ENTRY_COLUMNS = [_loaded_column(name) for name in Entry._fields]
-_CLAIMS = select(runs.c.id, runs.c.attempt).where(among(runs.c.id))
-_ENTRIES = _CLAIMS.add_columns(*_ENTRY_COLUMNS).outerjoin_from(runs, steps, steps.c.run_id == runs.c.id)
-_HAS_ENTRIES = _CLAIMS.add_columns(literal_column(HAS_STEPS_SQL))
-_RESULTS = select(runs.c.id, runs.c.state, runs.c.result).where(among(runs.c.id))
-_FINAL_ENTRIES = select(steps.c.run_id, steps.c.attempt, *_ENTRY_COLUMNS).where(
+_ENTRIES = (
+    select(runs.c.id, runs.c.attempt, *_ENTRY_COLUMNS)
+    .outerjoin_from(runs, steps, steps.c.run_id == runs.c.id)
+    .where(among(runs.c.id))
+)
+_HAS_JOURNAL = _HasJournal.select(runs, has_journal=literal_column(HAS_STEPS_SQL)).where(among(runs.c.id))
+_RESULTS = _AwaitedResult.select(runs).where(among(runs.c.id))
+_FINAL_ENTRIES = select(steps.c.run_id.label("id"), steps.c.attempt, *_ENTRY_COLUMNS).where(
     among(steps.c.run_id), steps.c.name.in_(bindparam("names", expanding=True)), ~_IS_PENDING
 )
 _CHANGED_AT = select(func.max(steps.c.at)).where(steps.c.run_id == runs.c.id).scalar_subquery()
@@ -91,11 +156,15 @@ _WAS_INTERRUPTED = exists().where(
     attempts.c.outcome.not_in([Outcome.FAILED.value, Outcome.SNOOZED.value, Outcome.SUSPENDED.value]),
     attempts.c.number >= _LAST_WRITER,
 )
-_STATUSES = _CLAIMS.add_columns(runs.c.cancel_requested_at.is_not(None), _CHANGED_AT, _WAS_INTERRUPTED)
-_REGISTERED = select(waits).where(among(waits.c.run_id), waits.c.state != KEEPS_RESULT)
-_SUSPENDED = select(
-    *runs.c["id", "state", "queue", "job", "attempt", "generation", "cancel_requested_at", "available_at"]
-).where(among(runs.c.id), runs.c.state.in_(SUSPENDED_STATES))
+_STATUSES = _JournalStatus.select(
+    runs,
+    is_cancel_requested=runs.c.cancel_requested_at.is_not(None),
+    changed_at=_CHANGED_AT,
+    was_interrupted=_WAS_INTERRUPTED,
+).where(among(runs.c.id))
+_REGISTERED = WaitRow.select(waits).where(among(waits.c.run_id), waits.c.state != KEEPS_RESULT)
+_SUSPENDED = _SuspendedRun.select(runs).where(among(runs.c.id), runs.c.state.in_(SUSPENDED_STATES))
+_OLD_MESSAGES = _OldMessage.select(messages).where(messages.c.state != PENDING, messages.c.expires_at.is_(None))
 
 
 def _release_unique_keys(connection: Connection, saved: Iterable[tuple[Fence, Entry]]) -> None:
@@ -115,17 +184,22 @@ class JournalStore(TransactionalRepository):
     def load(self, connection: Connection, fences: Sequence[Fence]) -> Sequence[Snapshot | LeaseLost]:
         """Return the state from which each attempt resumes."""
         claimed = _latest_attempts(fences)
-        rows = read_claimed(connection, _ENTRIES, claimed)
-        entries = self._to_entries(connection, [row for row in rows if row.name is not None])
-        visible = {row[0]: claimed[row[0]] for row in rows}
-        statuses = {row[0]: row[2:] for row in read_claimed(connection, _STATUSES, visible)}
-        # A stale registration is harmless, because `SuspensionHook` checks the waits again.
-        unchanged: dict[str, dict[str, list[str]]] = defaultdict(dict)
-        if any(entry.state == PENDING and entry.kind == StepKind.WAIT for own in entries.values() for entry in own):
-            for row in connection.execute(_REGISTERED, {"ids": list(visible)}):
-                if row.state == WAITING_FOR_RUN:
-                    unchanged[row.run_id].setdefault(row.name, []).append(row.source)
-        snapshots = {run_id: Snapshot(entries[run_id], unchanged[run_id], *statuses[run_id]) for run_id in statuses}
+        rows = read_claimed(connection, _ENTRIES, _StoredEntry.read, claimed)
+        entries = self._to_entries(connection, rows)
+        visible = {row.id: claimed[row.id] for row in rows}
+        statuses = read_claimed(connection, _STATUSES, _JournalStatus.read, visible)
+        unchanged: Mapping[str, Mapping[str, list[str]]] = {}
+        if any(map(_has_pending_wait, entries.values())):
+            unchanged = _find_awaited_runs(connection, visible)
+        snapshots: dict[str, Snapshot] = {}
+        for status in statuses:
+            snapshots[status.id] = Snapshot(
+                entries=entries[status.id],
+                unchanged=unchanged.get(status.id, {}),
+                is_cancel_requested=status.is_cancel_requested,
+                changed_at=status.changed_at,
+                was_interrupted=status.was_interrupted,
+            )
         return [snapshots.get(fence.run_id) or _missing_claim(fence) for fence in fences]
 
     @reads
@@ -136,16 +210,20 @@ class JournalStore(TransactionalRepository):
         final: dict[tuple[str, int, str], Entry] = {}
         # A standby may have the claim but not this commit, so confirm a missing entry on the primary.
         for query in (_FINAL_ENTRIES, _FINAL_ENTRIES.with_for_update(skip_locked=True)):
-            rows = connection.execute(query, parameters).all() if wanted.difference(final) else ()
-            writers = {(row.run_id, row.name): row.attempt for row in rows}
+            if wanted <= final.keys():
+                break
+            rows = _fetch_entries(connection, query, parameters)
+            writers = {(row.id, row.entry.name): row.attempt for row in rows if row.entry is not None}
             for run_id, entries in self._to_entries(connection, rows).items():
-                final |= {(run_id, writers[run_id, entry.name], entry.name): entry for entry in entries}
+                for entry in entries:
+                    final[run_id, writers[run_id, entry.name], entry.name] = entry
         return [final.get((fence.run_id, fence.attempt, entry.name), entry) for fence, entry in items]
 
     @reads
     def exist(self, connection: Connection, fences: Sequence[Fence]) -> Sequence[bool | LeaseLost]:
         """Return whether the run of each attempt has a journal."""
-        journaled = {row[0]: bool(row[2]) for row in read_claimed(connection, _HAS_ENTRIES, _latest_attempts(fences))}
+        rows = read_claimed(connection, _HAS_JOURNAL, _HasJournal.read, _latest_attempts(fences))
+        journaled = {row.id: bool(row.has_journal) for row in rows}
         return [journaled[fence.run_id] if fence.run_id in journaled else _missing_claim(fence) for fence in fences]
 
     @reads
@@ -153,30 +231,39 @@ class JournalStore(TransactionalRepository):
         """Return the ways in which an operator may recover a run."""
         return load_recovery(self._context, connection, run_id)
 
-    def _to_entries(self, connection: Connection, rows: Sequence[Any]) -> Mapping[str, list[Entry]]:
-        """Return decrypted entries by run ID, with the results of awaited runs.
-
-        Each row starts with the run ID, and ends with `_ENTRY_COLUMNS`.
-        """
+    def _to_entries(self, connection: Connection, rows: Sequence[_StoredEntry]) -> Mapping[str, list[Entry]]:
+        """Return decrypted entries by run ID, with the results of awaited runs."""
         cipher = self._context.cipher
         entries = defaultdict[str, list[Entry]](list)
-        awaited: set[str] = set()
-        for row in rows:
-            run_id = row[0]
-            entry = Entry._make(row[-len(_ENTRY_COLUMNS) :])
+        awaited_ids: set[str] = set()
+        for run_id, _, entry in rows:
+            if entry is None:
+                continue
             if cipher.keys is not None:
-                plain: dict[str, Any] = {name: cipher.decrypt(run_id, getattr(entry, name)) for name in _ENCRYPTED}
-                entry = entry._replace(**plain)
+                entry = entry._replace(
+                    result=cipher.decrypt(run_id, entry.result),
+                    error=cipher.decrypt(run_id, entry.error),
+                    checkpoint=cipher.decrypt(run_id, entry.checkpoint),
+                )
             if entry.other_run is not None and entry.state == StepState.DONE:
-                awaited.add(entry.other_run)
+                awaited_ids.add(entry.other_run)
             entries[run_id].append(entry)
-        results: dict[str | None, str] = {}
-        for page in batched(sorted(awaited), MAX_LIST_SIZE):
-            for run_id, _, result in read_fresh(connection, _RESULTS, page, _has_succeeded):
-                results[run_id] = cipher.decrypt(run_id, result) or "null"
-        for own in entries.values() if results else ():
-            own[:] = [entry._replace(result=results.get(entry.other_run, entry.result)) for entry in own]
+        if awaited_ids:
+            results = self._fetch_results(connection, awaited_ids)
+            for journal in entries.values():
+                for index, entry in enumerate(journal):
+                    if entry.other_run in results:
+                        journal[index] = entry._replace(result=results[entry.other_run])
         return entries
+
+    def _fetch_results(self, connection: Connection, run_ids: Collection[str]) -> dict[str, str]:
+        """Return the decrypted results of the runs that have succeeded, by run ID."""
+        results: dict[str, str] = {}
+        for page in batched(sorted(run_ids), MAX_LIST_SIZE):
+            for run in read_fresh(connection, _RESULTS, _AwaitedResult.read, page, lambda run: run.has_succeeded):
+                result = self._context.cipher.decrypt(run.id, run.result)
+                results[run.id] = result or "null"
+        return results
 
     async def save(self, items: Sequence[tuple[Fence, Entry]]) -> Sequence[bool]:
         """Record entries of running attempts.
@@ -190,11 +277,10 @@ class JournalStore(TransactionalRepository):
 
         def work(connection: Connection) -> list[bool]:
             saved = self._save(connection, items)
-            pairs = zip(items, saved, strict=True) if has_waits else ()
-            canceled = [
-                (fence.run_id, entry.name) for (fence, entry), ok in pairs if ok and entry.kind == StepKind.WAIT
-            ]
-            unregister(connection, canceled)
+            if has_waits:
+                saved_items = compress(items, saved)
+                names = [(fence.run_id, entry.name) for fence, entry in saved_items if entry.kind == StepKind.WAIT]
+                unregister(connection, names)
             if has_cancellations:
                 _release_unique_keys(connection, compress(items, saved))
             return saved
@@ -207,8 +293,15 @@ class JournalStore(TransactionalRepository):
         # One statement cannot write a row twice, so a later version of an entry replaces an earlier one.
         latest = {(fence.run_id, entry.name): (fence, entry) for fence, entry in sorted(items, key=_version)}
         rows = [self._entry_to_row(fence, entry, owner=fence.owner) for fence, entry in latest.values()]
-        saved = self._context.dialect.save_steps(connection, rows) if rows else set[tuple[str, str]]()
-        return [(key := (fence.run_id, entry.name)) in saved and latest[key][0] == fence for fence, entry in items]
+        if not rows:
+            return []
+        saved = self._context.dialect.save_steps(connection, rows)
+        results: list[bool] = []
+        for fence, entry in items:
+            key = (fence.run_id, entry.name)
+            writer, _ = latest[key]
+            results.append(key in saved and writer == fence)
+        return results
 
     def _entry_to_row(self, fence: Fence, entry: Entry, **extra: object) -> dict[str, Any]:
         row = dict(zip(Entry._fields, entry, strict=True), run_id=fence.run_id, attempt=fence.attempt, **extra)
@@ -246,12 +339,12 @@ class JournalStore(TransactionalRepository):
     ) -> Sequence[bool | RowLocked]:
         """Change the roles of entries, and return whether each attempt still owns its run."""
         locked, skipped = lock_runs(self._context, connection, {fence.run_id for fence, _ in requests})
-        changes = {
-            (fence.run_id, name): ({"run_id": fence.run_id, "name": name}, {"role": role and str(role)})
-            for fence, roles in requests
-            if is_owned(fence, locked)
-            for name, role in roles.items()
-        }
+        changes: dict[tuple[str, str], Change] = {}
+        for fence, roles in requests:
+            if is_owned(fence, locked):
+                for name, role in roles.items():
+                    values = {"role": None if role is None else str(role)}
+                    changes[fence.run_id, name] = {"run_id": fence.run_id, "name": name}, values
         update_rows(connection, steps, changes.values())
         return [RowLocked() if fence.run_id in skipped else is_owned(fence, locked) for fence, _ in requests]
 
@@ -259,7 +352,8 @@ class JournalStore(TransactionalRepository):
     def fail_running_steps(self, connection: Connection, fence: Fence, error: str) -> bool:
         """Fail the steps that a lost attempt was running, and return whether it has a failed step."""
         is_step = steps.c.run_id == fence.run_id, steps.c.kind.in_([kind.value for kind in STEP_KINDS])
-        if is_owned(fence, lock_runs(self._context, connection, [fence.run_id])[0]):
+        locked, _ = lock_runs(self._context, connection, [fence.run_id])
+        if is_owned(fence, locked):
             values = {
                 "state": StepState.FAILED.value,
                 "attempt": fence.attempt,
@@ -300,48 +394,60 @@ class JournalStore(TransactionalRepository):
         context = self._context
         locked, skipped = lock_runs(context, connection, {fence.run_id for fence, _ in requests})
         owned = [(fence, wait) for fence, wait in requests if is_owned(fence, locked)]
-        keyed = {fence.run_id for fence, wait in owned if wait.messages and locked[fence.run_id]["idempotency_key"]}
+        keyed = {fence.run_id for fence, wait in owned if wait.messages and locked[fence.run_id].idempotency_key}
         if keyed:
             adopt_messages(context, connection, keyed)
-        # If this request is a repeat after a lost response, the wait must not receive a second message.
-        names = {"ids": list(locked), "names": list({wait.entry.name for _, wait in owned})}
-        final = self._to_entries(connection, connection.execute(_FINAL_ENTRIES, names).all() if owned else [])
-        results: dict[tuple[Fence, str], Entry | Exception] = {}
-        group = WaitGroup(context, connection, owned)
-        changed: list[tuple[Fence, Entry]] = []
+        results = self._decide_waits(connection, owned, locked)
+
+        waiting: dict[tuple[str, str], tuple[str | None, Sequence[str]]] = {}
         for fence, wait in owned:
-            name = wait.entry.name
-            entry = next((entry for entry in final[fence.run_id] if entry.name == name), None)
-            try:
-                if entry is None:
-                    is_held = wait.is_cancelable and locked[fence.run_id]["cancel_requested_at"] is not None
-                    entry = group.decide(fence, wait, is_held=is_held)
-                    if wait.is_new or entry.state != PENDING:
-                        changed.append((fence, entry))
-                results[fence, name] = entry
-            except EncryptionKeyMissing as error:
-                results[fence, name] = error
-        group.write()
-        self._save(connection, changed)
-        pending = {key for key, result in results.items() if isinstance(result, Entry) and result.state == PENDING}
-        waiting = {
-            (fence.run_id, wait.entry.name): (locked[fence.run_id]["order_key"], wait.runs)
-            for fence, wait in owned
-            if (fence, wait.entry.name) in pending and not wait.messages
-        }
+            result = results[fence, wait.entry.name]
+            if isinstance(result, Entry) and result.state == PENDING and not wait.messages:
+                waiting[fence.run_id, wait.entry.name] = locked[fence.run_id].order_key, wait.runs
         deadlocks = find_deadlocks(context, connection, waiting)
         unregister(connection, list(deadlocks))  # A retry must check again instead of trusting the registration.
 
         def respond(fence: Fence, wait: Wait) -> WaitResult | Exception | None:
-            result = results.get((fence, wait.entry.name), RowLocked() if fence.run_id in skipped else None)
+            if fence.run_id in skipped:
+                return RowLocked()
+            result = results.get((fence, wait.entry.name))
             if not isinstance(result, Entry):
                 return result
-            run = locked[fence.run_id]
-            return WaitResult(
-                result, run["cancel_requested_at"] is not None, deadlocks.get((fence.run_id, result.name))
-            )
+            deadlock = deadlocks.get((fence.run_id, result.name))
+            return WaitResult(result, locked[fence.run_id].is_cancel_requested, deadlock)
 
         return [respond(fence, wait) for fence, wait in requests]
+
+    def _decide_waits(
+        self, connection: Connection, owned: Sequence[tuple[Fence, Wait]], locked: Mapping[str, LockedRun]
+    ) -> dict[tuple[Fence, str], Entry | Exception]:
+        """Record the entries of the waits whose attempts own their runs, and return them by fence and name."""
+        if not owned:
+            return {}
+        # If this request is a repeat after a lost response, the wait must not receive a second message.
+        parameters = {"ids": list(locked), "names": list({wait.entry.name for _, wait in owned})}
+        final = self._to_entries(connection, _fetch_entries(connection, _FINAL_ENTRIES, parameters))
+        results: dict[tuple[Fence, str], Entry | Exception] = {}
+        group = WaitGroup(self._context, connection, owned)
+        changed: list[tuple[Fence, Entry]] = []
+        for fence, wait in owned:
+            name = wait.entry.name
+            recorded = next((entry for entry in final[fence.run_id] if entry.name == name), None)
+            if recorded is not None:
+                results[fence, name] = recorded
+                continue
+            is_held = wait.is_cancelable and locked[fence.run_id].is_cancel_requested
+            try:
+                entry = group.decide(fence, wait, is_held=is_held)
+            except EncryptionKeyMissing as error:
+                results[fence, name] = error
+                continue
+            results[fence, name] = entry
+            if wait.is_new or entry.state != PENDING:
+                changed.append((fence, entry))
+        group.write()
+        self._save(connection, changed)
+        return results
 
     @writes
     def reject(self, connection: Connection, fence: Fence, entry: Entry, reason: str) -> bool:
@@ -350,7 +456,8 @@ class JournalStore(TransactionalRepository):
         Returns:
             `False` if another attempt owns the run.
         """
-        if not is_owned(fence, lock_runs(self._context, connection, [fence.run_id], skip_locked=False)[0]):
+        locked, _ = lock_runs(self._context, connection, [fence.run_id], skip_locked=False)
+        if not is_owned(fence, locked):
             return False
         of_wait = messages.c.recipient_id == fence.run_id, messages.c.received_by == entry.name
         stored = select(steps.c.hidden_fields).where(steps.c.run_id == fence.run_id, steps.c.name == entry.name)
@@ -369,15 +476,19 @@ class JournalStore(TransactionalRepository):
     @reads
     def list_for_runs(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Sequence[StepRecord]]:
         """Return each run's entries, in the order of their latest changes."""
-        sources = defaultdict[tuple[str, str, bool], list[str]](list)
-        for wait in connection.execute(_REGISTERED.order_by(waits.c.source), {"ids": list(run_ids)}):
-            sources[wait.run_id, wait.name, wait.awaited_id is not None].append(wait.awaited_id or wait.source)
+        awaited_messages = defaultdict[tuple[str, str], list[str]](list)
+        awaited_runs = defaultdict[tuple[str, str], list[str]](list)
+        registered = connection.execute(_REGISTERED.order_by(waits.c.source), {"ids": list(run_ids)})
+        for wait in WaitRow.read_all(registered.mappings()):
+            if wait.awaited_id is None:
+                awaited_messages[wait.run_id, wait.name].append(wait.source)
+            else:
+                awaited_runs[wait.run_id, wait.name].append(wait.awaited_id)
         records = defaultdict[str, list[StepRecord]](list)
-        query = select(steps).where(among(steps.c.run_id, run_ids)).order_by(steps.c.seq, steps.c.name)
-        for row in self._context.fetch_all(connection, query):
-            key = (row["run_id"], row["name"])
-            record = _row_to_record(sanitize_row(steps, row)[0], sources[*key, False], sources[*key, True])
-            records[row["run_id"]].append(record)
+        query = StepRow.select(steps).where(among(steps.c.run_id, run_ids)).order_by(steps.c.seq, steps.c.name)
+        for row in read_sanitized(StepRow, steps, self._context.fetch_all(connection, query)):
+            key = (row.run_id, row.name)
+            records[row.run_id].append(_row_to_record(row, awaited_messages[key], awaited_runs[key]))
         return [records[run_id] for run_id in run_ids]
 
 
@@ -389,29 +500,55 @@ def _missing_claim(fence: Fence) -> LeaseLost:
     return LeaseLost(f"The store has no claim for attempt {fence.attempt} of run {fence.run_id}.")
 
 
-def _has_succeeded(run: Any) -> bool:
-    return bool(run.state == RunState.SUCCEEDED)
+def _fetch_entries(connection: Connection, query: Any, parameters: Values) -> list[_StoredEntry]:
+    return [_StoredEntry.read(row) for row in connection.execute(query, parameters).mappings()]
+
+
+def _has_pending_wait(journal: Sequence[Entry]) -> bool:
+    return any(entry.state == PENDING and entry.kind == StepKind.WAIT for entry in journal)
+
+
+def _find_awaited_runs(connection: Connection, run_ids: Collection[str]) -> dict[str, dict[str, list[str]]]:
+    """Return the `Snapshot.unchanged` of each run that has any, by run ID.
+
+    A stale registration is harmless, because `SuspensionHook` checks the waits again.
+    """
+    awaited: dict[str, dict[str, list[str]]] = {}
+    for wait in WaitRow.read_all(connection.execute(_REGISTERED, {"ids": list(run_ids)}).mappings()):
+        if wait.state == WAITING_FOR_RUN:
+            by_name = awaited.setdefault(wait.run_id, {})
+            by_name.setdefault(wait.name, []).append(wait.source)
+    return awaited
 
 
 def _version(item: tuple[Fence, Entry]) -> tuple[int, int]:
-    return item[0].attempt, item[1].seq
+    fence, entry = item
+    return fence.attempt, entry.seq
 
 
-def _row_to_record(row: Values, awaited_messages: Sequence[str], awaited_runs: Sequence[str]) -> StepRecord:
-    encrypted = [name for name in _ENCRYPTED if is_encrypted(row[name])]
-    error = read_error(row)
-    copied = ("name", "seq", "branch", "attempt", "failures", "source", "other_run", "due_at", "started_at", "at")
+def _row_to_record(row: StepRow, awaited_messages: Sequence[str], awaited_runs: Sequence[str]) -> StepRecord:
+    encrypted = [text for text in (row.result, row.error, row.checkpoint) if text and is_encrypted(text)]
+    error = read_error(row.error)
     return StepRecord(
-        **{name: row[name] for name in copied},
-        kind=StepKind(row["kind"]),
-        state=StepState(row["state"]),
-        result=None if "result" in encrypted else read_json_column(row, "result", object, []),
-        checkpoint=None if "checkpoint" in encrypted else read_json_column(row, "checkpoint", dict, []),
+        name=row.name,
+        kind=StepKind(row.kind),
+        state=StepState(row.state),
+        seq=row.seq,
+        branch=row.branch,
+        attempt=row.attempt,
+        failures=row.failures,
+        result=None if is_encrypted(row.result) else read_json(row.result, object),
         error=ErrorInfo(**error) if error else None,
-        hidden_fields=read_names(row),
+        checkpoint=None if is_encrypted(row.checkpoint) else read_json(row.checkpoint, dict),
+        hidden_fields=read_hidden_fields(row.hidden_fields),
         awaited_messages=tuple(awaited_messages),
         awaited_runs=tuple(awaited_runs),
-        missing_key=parse_key_id(row[encrypted[0]]) if encrypted else None,
+        source=row.source,
+        other_run=row.other_run,
+        due_at=row.due_at,
+        started_at=row.started_at,
+        at=row.at,
+        missing_key=parse_key_id(encrypted[0]) if encrypted else None,
     )
 
 
@@ -435,25 +572,26 @@ class SuspensionHook:
         with_child = {(run_id, name) for run_id, name, is_message in arrivals if not is_message}
         delays = find_wake_delays(self._context, connection, {run_id for run_id, _ in with_child})
         woken: list[str] = []
-        delayed: list[tuple[Values, datetime]] = []
-        continued: list[tuple[Values, Values]] = []
-        for run in connection.execute(_SUSPENDED, {"ids": [run_id for run_id, _ in by_attempt]}).mappings().all():
-            settlement = by_attempt.get((run["id"], run["attempt"]))
-            suspension = None if settlement is None else settlement.suspension
-            if settlement is None or suspension is None or run["state"] != settlement.decision.state:
+        delayed: list[tuple[LockedRun, datetime]] = []
+        continued: list[tuple[_SuspendedRun, Values]] = []
+        rows = connection.execute(_SUSPENDED, {"ids": [run_id for run_id, _ in by_attempt]})
+        for run in _SuspendedRun.read_all(rows.mappings()):
+            settlement = by_attempt.get((run.id, run.attempt))
+            if settlement is None or settlement.suspension is None or run.state != settlement.decision.state:
                 continue  # The settlement was stale.
+            suspension = settlement.suspension
             if suspension.payload is not None:
-                payload = self._context.cipher.encrypt(settlement.claim.job, run["id"], suspension.payload, "payload")
+                payload = self._context.cipher.encrypt(settlement.claim.job, run.id, suspension.payload, "payload")
                 continued.append((run, {"payload": payload, "version": suspension.version}))
-            is_canceled = run["cancel_requested_at"] is not None and not suspension.knows_cancel
-            awaited = {(run["id"], name) for name in suspension.awaits}
+            is_canceled = run.is_cancel_requested and not suspension.knows_cancel
+            awaited = {(run.id, name) for name in suspension.awaits}
             if is_canceled or awaited & with_message:
-                woken.append(run["id"])
+                woken.append(run.id)
             elif awaited & with_child:
-                if delay := delays.get(run["id"]):  # The child may have finished at any time since the claim.
+                if delay := delays.get(run.id):  # The child may have finished at any time since the claim.
                     delayed.append((run, settlement.claim.claimed_at + delay))
                 else:
-                    woken.append(run["id"])
+                    woken.append(run.id)
         if delayed:
             now = self._context.now(connection)
             wake_later(connection, ((run, max(at, now)) for run, at in delayed))
@@ -464,30 +602,32 @@ class SuspensionHook:
         return woken
 
 
-def _start_generations(connection: Connection, continued: Sequence[tuple[Values, Values]], now: datetime) -> None:
+def _start_generations(
+    connection: Connection, continued: Sequence[tuple[_SuspendedRun, Values]], now: datetime
+) -> None:
     """Clear the journals of runs, and give each run its new payload and version."""
-    if first := [run["id"] for run, _ in continued if run["generation"] == 1]:
-        keyed = update(runs).where(among(runs.c.id, first), runs.c.idempotency_key.is_not(None))
+    first_ids = [run.id for run, _ in continued if run.generation == 1]
+    if first_ids:
+        keyed = update(runs).where(among(runs.c.id, first_ids), runs.c.idempotency_key.is_not(None))
         connection.execute(keyed.values(first_payload=runs.c.payload, first_version=runs.c.version))
     values: dict[str, Values] = {}
     history: list[list[Values]] = []
     for run, content in continued:
-        generation = run["generation"] + 1
-        values[run["id"]] = {
+        generation = run.generation + 1
+        values[run.id] = {
             **content,
             "generation": generation,
             "continued_at": now,
             "failures": 0,
             # The steps of the new generation have the same names, but must get new idempotency keys.
-            "deduplication_key": f"{run['id']}.{generation}",
+            "deduplication_key": f"{run.id}.{generation}",
         }
         history.append(build_events([run], "continued", RunState.SCHEDULED, now, generation=str(generation)))
     update_runs(connection, values)
     for table in (steps, waits):
         delete_rows(connection, table, ({"run_id": run_id} for run_id in values))
-    query = select(messages.c.id, messages.c.key).where(messages.c.state != PENDING, messages.c.expires_at.is_(None))
-    old = fetch_among(connection, query, messages.c.recipient_id, values)
-    delete_rows(connection, messages, ({"id": row["id"]} for row in old if row["key"] is None))
+    old = _OldMessage.read_all(fetch_among(connection, _OLD_MESSAGES, messages.c.recipient_id, values))
+    delete_rows(connection, messages, ({"id": message.id} for message in old if message.key is None))
     only_key = {"value": "", "received_by": None, "expires_at": now + KEY_RETENTION}
-    update_rows(connection, messages, (({"id": row["id"]}, only_key) for row in old if row["key"] is not None))
+    update_rows(connection, messages, (({"id": message.id}, only_key) for message in old if message.key is not None))
     record_events(connection, *history)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from functools import cache, partial
 from typing import Any, NamedTuple, TypeVar
@@ -19,8 +20,7 @@ from actorjobs._codec.encryption import check_decrypted, is_encrypted
 from actorjobs._jobs.partition_key import has_order_value, limit_name
 from actorjobs._model.claims import Fence
 from actorjobs._model.journal import Entry, StepState, Wait, with_outcome
-from actorjobs._model.lifecycle import TERMINAL
-from actorjobs._model.run import NIL_ID, RunState, is_run_id
+from actorjobs._model.run import NIL_ID, is_run_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.graph import Upstream
 from actorjobs._store.dependencies.successors import find_current_holders
@@ -29,15 +29,47 @@ from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.schema.bulk import delete_rows, fetch_among, insert_rows, update_by_id
 from actorjobs._store.schema.columns import Values, among
 from actorjobs._store.schema.tables import KEEPS_RESULT, WAITING_FOR_MESSAGE, WAITING_FOR_RUN, messages, runs, waits
+from actorjobs._store.schema.typed_row import TypedRow
+from actorjobs._store.sql.run_types import RunRow, RunStatus, select_runs
 
 K = TypeVar("K")
+
+_DELETED = "deleted"
+"""The state of an awaited run that does not exist."""
+
+
+@dataclass(frozen=True)
+class _AwaitedRun(RunStatus):
+    reason: str | None
+    result: str | None
+    finished_at: datetime | None
+    replayed_as: str | None
+
+    @classmethod
+    def deleted(cls, run_id: str) -> _AwaitedRun:
+        return cls(id=run_id, state=_DELETED, attempt=0, reason=None, result=None, finished_at=None, replayed_as=None)
+
+    @property
+    def has_outcome(self) -> bool:
+        return self.is_finished or self.state == _DELETED
+
+
+@dataclass(frozen=True)
+class _PendingMessage(TypedRow):
+    recipient_id: str
+    name: str
+    sent_at: datetime
+    id: str
+    value: str
+    """The content, which is not decrypted yet."""
+    hidden_fields: str | None
+
 
 _IS_PENDING = messages.c.state == PENDING
 _INBOX = messages.c.recipient_id, messages.c.name
 _ORDER = messages.c.sent_at, messages.c.id
-_MESSAGES = select(*_INBOX, *_ORDER, messages.c.value, messages.c.hidden_fields).order_by(*_ORDER)
+_MESSAGES = _PendingMessage.select(messages).order_by(*_ORDER)
 _RANKED = select(messages.c.id, func.row_number().over(partition_by=_INBOX, order_by=_ORDER).label("position"))
-_AWAITED_COLUMNS = ("id", "state", "reason", "result", "finished_at", "replayed_as")
 
 
 class _Arrival(NamedTuple):
@@ -67,34 +99,36 @@ class WaitGroup:
         self._unregistered: list[tuple[str, str]] = []
         self._registered: list[dict[str, Any]] = []
 
-    def _load_awaited(self, run_ids: Collection[str]) -> Mapping[str, Values]:
+    def _load_awaited(self, run_ids: Collection[str]) -> Mapping[str, _AwaitedRun]:
         """Map each existing run's ID to the run that now does its work."""
         context = self._context
-        query = select(*runs.c[*_AWAITED_COLUMNS]).where(runs.c.namespace == context.namespace)
-        awaited = context.fetch_by_id(self._connection, query, run_ids)
-        holders = find_current_holders(
-            context, self._connection, (run["id"] for run in awaited.values() if run["replayed_as"])
-        )
-        current = context.fetch_by_id(self._connection, query, (holder["id"] for holder in holders.values()))
-        return awaited | {
-            run_id: current[holder["id"]] for run_id, holder in holders.items() if holder["id"] in current
-        }
+        in_namespace = runs.c.namespace == context.namespace
+        awaited = context.fetch_by_id(self._connection, _AwaitedRun, run_ids, in_namespace)
+        replaced_ids = [run.id for run in awaited.values() if run.replayed_as]
+        holders = find_current_holders(context, self._connection, replaced_ids)
+        holder_ids = [holder.id for holder in holders.values()]
+        current = context.fetch_by_id(self._connection, _AwaitedRun, holder_ids, in_namespace)
+        for run_id, holder in holders.items():
+            if holder.id in current:
+                awaited[run_id] = current[holder.id]
+        return awaited
 
     def _load_causes(self) -> dict[str, str]:
         """Return the last error of each awaited dead letter, by run ID."""
-        dead = (run["id"] for run in self._awaited.values() if run["state"] == RunState.DEAD_LETTERED)
-        rows = fetch_among(self._connection, select(runs), runs.c.id, dead)
-        loaded = self._context.load_runs(self._connection, list(map(self._context.cipher.decrypt_row, rows)))
-        return {
-            # The waiting run may store the text in the clear.
-            run.id: error.name if is_encrypted(row["payload"]) else f"{error.name}: {error.message}"
-            for run, row in zip(loaded, rows, strict=True)
-            for error in run.errors[-1:]
-        }
+        dead_ids = [run.id for run in self._awaited.values() if run.is_dead_letter]
+        rows = fetch_among(self._connection, select_runs(RunRow), runs.c.id, dead_ids)
+        encrypted_ids = {row.id for row in RunRow.read_all(rows) if is_encrypted(row.payload)}
+        causes: dict[str, str] = {}
+        for run in self._context.load_runs(self._connection, self._context.decrypt_rows(rows)):
+            if run.errors:
+                error = run.errors[-1]
+                # The waiting run may store the text in the clear.
+                causes[run.id] = error.name if run.id in encrypted_ids else f"{error.name}: {error.message}"
+        return causes
 
-    def _load_inboxes(self, waiting: Mapping[tuple[str, str], int]) -> Mapping[tuple[str, str], list[Any]]:
+    def _load_inboxes(self, waiting: Mapping[tuple[str, str], int]) -> Mapping[tuple[str, str], list[_PendingMessage]]:
         """Load enough messages for this number of waits, by run ID and message name."""
-        inboxes = defaultdict[tuple[str, str], list[Any]](list)
+        inboxes = defaultdict[tuple[str, str], list[_PendingMessage]](list)
         if not waiting:
             return inboxes
         run_ids, names = zip(*waiting, strict=True)
@@ -108,8 +142,8 @@ class WaitGroup:
                 among(messages.c.recipient_id, run_ids), _IS_PENDING, among(messages.c.name, set(names))
             ).subquery()
             query = _MESSAGES.join(ranked, ranked.c.id == messages.c.id).where(ranked.c.position <= count)
-        for row in self._connection.execute(query):
-            inboxes[row.recipient_id, row.name].append(row)
+        for message in _PendingMessage.read_all(self._connection.execute(query).mappings()):
+            inboxes[message.recipient_id, message.name].append(message)
         return inboxes
 
     def decide(self, fence: Fence, wait: Wait, *, is_held: bool) -> Entry:
@@ -122,7 +156,7 @@ class WaitGroup:
         arrivals = [] if is_held else [*self._find_messages(fence, wait), *self._find_outcomes(wait)]
         if entry.due_at is not None and not wait.is_new:
             arrivals = [arrival for arrival in arrivals if arrival.at <= entry.due_at]
-        first = min(arrivals, key=lambda arrival: arrival[:2], default=None)
+        first = min(arrivals, key=lambda arrival: (arrival.at, arrival.order), default=None)
         if first is not None:
             check_decrypted(first.entry.result)
         if not wait.is_new:
@@ -130,11 +164,7 @@ class WaitGroup:
         if first is None:
             if wait.is_due and not is_held:
                 return entry._replace(state=StepState.DONE.value)
-            for name in set(wait.messages):
-                self._register(fence, entry, name, None, WAITING_FOR_MESSAGE)
-            for run_id in set(wait.runs).difference(wait.messages):
-                awaited_id = self._awaited.get(run_id, {"id": run_id if is_run_id(run_id) else NIL_ID})["id"]
-                self._register(fence, entry, run_id, awaited_id, WAITING_FOR_RUN)
+            self._register_pending(fence, wait)
             return entry
         source = first.entry.source or ""
         if first.message_id is not None:
@@ -147,27 +177,47 @@ class WaitGroup:
     def _find_messages(self, fence: Fence, wait: Wait) -> list[_Arrival]:
         arrivals: list[_Arrival] = []
         for name in wait.messages:
-            for row in self._inboxes[fence.run_id, name][:1]:
-                entry = wait.entry._replace(
-                    state=StepState.DONE.value,
-                    source=name,
-                    result=self._context.cipher.decrypt(row.id, row.value),
-                    hidden_fields=_merge_names(wait.entry.hidden_fields, row.hidden_fields),
-                )
-                arrivals.append(_Arrival(row.sent_at, row.id, entry, row.id))
+            inbox = self._inboxes[fence.run_id, name]
+            if not inbox:
+                continue
+            message = inbox[0]
+            entry = wait.entry._replace(
+                state=StepState.DONE.value,
+                source=name,
+                result=self._context.cipher.decrypt(message.id, message.value),
+                hidden_fields=_merge_names(wait.entry.hidden_fields, message.hidden_fields),
+            )
+            arrivals.append(_Arrival(message.sent_at, message.id, entry, message.id))
         return arrivals
 
     def _find_outcomes(self, wait: Wait) -> list[_Arrival]:
         arrivals: list[_Arrival] = []
         for run_id in wait.runs:
-            run = self._awaited.get(run_id, {"id": run_id, "state": "deleted", "reason": None, "finished_at": None})
-            if run["state"] in TERMINAL or run["state"] == "deleted":
-                at = run["finished_at"] or wait.entry.due_at or self._now()
-                entry = with_outcome(
-                    wait.entry._replace(source=run_id), run, self._causes.get(run["id"], run["reason"])
-                )
-                arrivals.append(_Arrival(at, run["id"], entry))
+            run = self._awaited.get(run_id) or _AwaitedRun.deleted(run_id)
+            if not run.has_outcome:
+                continue
+            entry = with_outcome(
+                wait.entry._replace(source=run_id),
+                run_id=run.id,
+                state=run.state,
+                reason=run.reason,
+                result=run.result,
+                cause=self._causes.get(run.id, run.reason),
+            )
+            at = run.finished_at or wait.entry.due_at or self._now()
+            arrivals.append(_Arrival(at, run.id, entry))
         return arrivals
+
+    def _register_pending(self, fence: Fence, wait: Wait) -> None:
+        """Register a wait for a wake-up by each of its messages and runs."""
+        for name in set(wait.messages):
+            self._register(fence, wait.entry, name, None, WAITING_FOR_MESSAGE)
+        for run_id in set(wait.runs).difference(wait.messages):
+            if run_id in self._awaited:
+                awaited_id = self._awaited[run_id].id
+            else:
+                awaited_id = run_id if is_run_id(run_id) else NIL_ID
+            self._register(fence, wait.entry, run_id, awaited_id, WAITING_FOR_RUN)
 
     def _register(self, fence: Fence, entry: Entry, source: str, awaited_id: str | None, state: str) -> None:
         row = {"run_id": fence.run_id, "name": entry.name, "source": source, "awaited_id": awaited_id, "state": state}
@@ -190,12 +240,18 @@ def find_deadlocks(
     awaited = {run_id for _, ids in ordered.values() for run_id in ids}
     upstream = Upstream(connection, awaited)
     keys = OrderKeys(context).find_keys(connection, upstream.walk(awaited))
-    return {
-        wait: f"Waiting for run {min(ids)} would deadlock, because it needs the Ordered key {limit_name(key)!r} "
-        "that this run holds. Dispatch it without waiting, or give one of the jobs another key=."
-        for wait, (key, ids) in ordered.items()
-        if all(key in map(keys.get, upstream.walk([run_id])) for run_id in ids)
-    }
+
+    def needs_key(run_id: str, key: str) -> bool:
+        return any(keys.get(other_id) == key for other_id in upstream.walk([run_id]))
+
+    errors: dict[K, str] = {}
+    for wait, (key, ids) in ordered.items():
+        if all(needs_key(run_id, key) for run_id in ids):
+            errors[wait] = (
+                f"Waiting for run {min(ids)} would deadlock, because it needs the Ordered key {limit_name(key)!r} "
+                "that this run holds. Dispatch it without waiting, or give one of the jobs another key=."
+            )
+    return errors
 
 
 def unregister(connection: Connection, names: Sequence[tuple[str, str]]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, TypeAlias, overload
 
@@ -18,10 +19,12 @@ from actorjobs._store.engine.claim_by_id import ClaimById
 from actorjobs._store.engine.extensions import Claimer, SettleHook
 from actorjobs._store.engine.fresh_reads import read_claimed
 from actorjobs._store.schema.columns import Values, among
-from actorjobs._store.schema.tables import RUNNING_SQL, as_indexed, attempts, attempts_without_logs, runs, workers
-from actorjobs._store.sql.attempt_rows import CLAIM_COLUMNS, ProgressRow, is_first_success
+from actorjobs._store.schema.tables import RUNNING_SQL, as_indexed, attempts, runs, workers
+from actorjobs._store.schema.typed_row import TypedRow
+from actorjobs._store.sql.attempt_rows import CLAIM_COLUMNS, ProgressRow
 from actorjobs._store.sql.corruption import sanitize_row
 from actorjobs._store.sql.database import RestartTransaction, RowLocked
+from actorjobs._store.sql.run_types import RunId, RunStatus
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs.errors import StoreUnavailable
 
@@ -34,9 +37,31 @@ MAX_INDIVIDUAL_CLAIMS = 1000
 No claim is larger than this.
 """
 
-_OutcomeKey: TypeAlias = tuple[str, int, str, str]
+_OutcomeKey: TypeAlias = tuple[str, int, str | None, str]
+"""The run ID, number, worker, and outcome of an attempt."""
 
-_OWNERS = select(runs.c.id, runs.c.attempt, runs.c.state, runs.c.claimed_by).where(among(runs.c.id))
+
+@dataclass(frozen=True)
+class _Claimant(RunId):
+    claimed_by: str | None
+
+
+@dataclass(frozen=True)
+class _OwnedRun(RunStatus, _Claimant):
+    """The state of a run, and the worker of its latest attempt."""
+
+
+@dataclass(frozen=True)
+class _RecordedAttempt(TypedRow):
+    run_id: str
+    number: int
+    worker: str | None
+    outcome: str
+    next_state: str
+
+
+_OWNERS = _OwnedRun.select(runs).where(among(runs.c.id))
+_RECORDED = _RecordedAttempt.select(attempts)
 _WITHOUT_PAYLOAD = [
     literal("null").label(name) if name == "payload" else runs.c[name] for name in CLAIM_COLUMNS.values()
 ]
@@ -87,14 +112,14 @@ class Attempts:
         context = self._context
         can_combine = len({request.queue for request in requests if not request.poison_candidates}) == len(requests)
         groups = [requests] if can_combine else [[request] for request in requests]
-        return await context.database.write(
-            lambda connection: [
-                result
-                for group in groups
-                for result in context.dialect.claim_due(connection, context.namespace, group, owner)
-            ],
-            only="one statement" if len(groups) == 1 else "polling",
-        )
+
+        def work(connection: Connection) -> list[ClaimResult]:
+            results: list[ClaimResult] = []
+            for group in groups:
+                results += context.dialect.claim_due(connection, context.namespace, group, owner)
+            return results
+
+        return await context.database.write(work, only="one statement" if len(groups) == 1 else "polling")
 
     def _quarantine_unclaimable(self, requests: Sequence[ClaimRequest], owner: str, connection: Connection) -> int:
         """Quarantine the due runs that make a claim fail, and return their number.
@@ -181,15 +206,18 @@ class Attempts:
         first = dict(zip(reversed(keys), reversed(settlements), strict=True))
         settled = self._context.dialect.settle(connection, list(first.values()), skip_locked=skip_locked)
         states = dict(zip(first, settled, strict=True))
+        written_ids: set[str] | None = None  # Set only if some runs may have been skipped.
         if skip_locked and None in settled:
             written_ids = {run_id for (run_id, _, _), state in states.items() if state is not None}
-            hooked = [
-                (hook, [settlement for settlement in selected if settlement.claim.run_id in written_ids])
-                for hook, selected in hooked
-            ]
         for hook, selected in hooked:
-            if selected and (queued := hook.apply(connection, selected)):
-                states |= {key: RunState.QUEUED for key in states if key[0] in queued}
+            if written_ids is not None:
+                selected = [settlement for settlement in selected if settlement.claim.run_id in written_ids]
+            if not selected:
+                continue
+            queued_ids = hook.apply(connection, selected)
+            for run_id, attempt, owner in first:
+                if run_id in queued_ids:
+                    states[run_id, attempt, owner] = RunState.QUEUED
         results = [
             states[key] if settlement is first[key] else None for key, settlement in zip(keys, settlements, strict=True)
         ]
@@ -280,15 +308,19 @@ class Attempts:
 
     async def find_owned(self, owner: str, claimed: Mapping[str, int]) -> set[str]:
         """Return the runs that a worker still owns, given their attempt numbers by run ID."""
-        rows = await self._context.database.read(lambda connection: read_claimed(connection, _OWNERS, claimed))
-        return {row.id for row in rows if (row.state, row.claimed_by) == (RunState.RUNNING, owner)}
+        rows = await self._read_owners(claimed)
+        return {row.id for row in rows if row.is_running and row.claimed_by == owner}
 
     async def states(self, fences: Sequence[Fence]) -> Sequence[RunState | None]:
         """Return the state of each attempt's run, never from before its claim, or `None` if it is missing."""
         latest = dict(sorted((fence.run_id, fence.attempt) for fence in fences))
-        rows = await self._context.database.read(lambda connection: read_claimed(connection, _OWNERS, latest))
-        states = {row.id: RunState(row.state) for row in rows}
+        states = {row.id: RunState(row.state) for row in await self._read_owners(latest)}
         return [states.get(fence.run_id) for fence in fences]
+
+    async def _read_owners(self, claimed: Mapping[str, int]) -> list[_OwnedRun]:
+        return await self._context.database.read(
+            lambda connection: read_claimed(connection, _OWNERS, _OwnedRun.read, claimed)
+        )
 
     async def lost(self, limit: int) -> Sequence[Claim]:
         """Return the claims of dead or missing workers, oldest first.
@@ -307,7 +339,7 @@ class Attempts:
             .limit(limit)
         )
         rows = await self._context.database.read(lambda connection: connection.execute(query).mappings().all())
-        ownerless_ids = [row["id"] for row in rows if not isinstance(row["claimed_by"], str)]
+        ownerless_ids = [run.id for run in _Claimant.read_all(rows) if not isinstance(run.claimed_by, str)]
         if ownerless_ids:
             # No fence can match a corrupt row without an owner. Assign a placeholder
             # owner, so that the next call returns the run.
@@ -315,7 +347,7 @@ class Attempts:
                 update(runs).where(runs.c.id.in_(ownerless_ids), as_indexed(RUNNING_SQL)).values(claimed_by="unknown")
             )
             await self._context.database.write(lambda connection: connection.execute(repair))
-        return [_sanitize_claim(row) for row in rows if row["id"] not in ownerless_ids]
+        return [claim for claim in map(_sanitize_claim, rows) if claim.run_id not in ownerless_ids]
 
 
 def _sanitize_claim(row: Values) -> Claim:
@@ -332,10 +364,13 @@ def _find_recorded(connection: Connection, rejected: Sequence[Settlement]) -> di
     """
     ids = [settlement.fence.run_id for settlement in rejected]
     numbers = {settlement.fence.attempt for settlement in rejected}
-    rows = connection.execute(attempts_without_logs.where(attempts.c.run_id.in_(ids), attempts.c.number.in_(numbers)))
-    recorded = {(row.run_id, row.number, row.worker, row.outcome): RunState(row.next_state) for row in rows}
-    for run in filter(is_first_success, connection.execute(_OWNERS, {"ids": ids}).mappings()):
-        recorded[run["id"], 1, run["claimed_by"], Outcome.SUCCEEDED.value] = RunState.SUCCEEDED
+    query = _RECORDED.where(attempts.c.run_id.in_(ids), attempts.c.number.in_(numbers))
+    recorded: dict[_OutcomeKey, RunState] = {}
+    for row in _RecordedAttempt.read_all(connection.execute(query).mappings()):
+        recorded[row.run_id, row.number, row.worker, row.outcome] = RunState(row.next_state)
+    for run in _OwnedRun.read_all(connection.execute(_OWNERS, {"ids": ids}).mappings()):
+        if run.is_first_success:
+            recorded[run.id, 1, run.claimed_by, Outcome.SUCCEEDED.value] = RunState.SUCCEEDED
     return recorded
 
 

@@ -12,10 +12,9 @@ relies on two invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
-from operator import itemgetter
 from typing import Any, NamedTuple, TypeAlias
 
 import orjson
@@ -49,7 +48,7 @@ from actorjobs._store.dependencies.graph import (
 from actorjobs._store.dependencies.successors import find_current_holders, restore_dependents, substitute
 from actorjobs._store.durable.inbox import adopt_messages
 from actorjobs._store.durable.wakeups import signal_waits
-from actorjobs._store.lifecycle.deferral import DISPATCH_ORDER, IS_DECLARED, build_commit_dependencies, find_overtaking
+from actorjobs._store.lifecycle.deferral import IS_DECLARED, build_commit_dependencies, find_overtaking
 from actorjobs._store.lifecycle.transitions import Cause, finish_blocked
 from actorjobs._store.lifecycle.uniqueness import describe_as_dispatch, start_unique
 from actorjobs._store.records import RunSummary, UnblockResult
@@ -57,9 +56,11 @@ from actorjobs._store.reports import Dependency
 from actorjobs._store.schema.bulk import delete_among, delete_rows, lock_rows, update_runs
 from actorjobs._store.schema.columns import Values, among, read_id, unindexed
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, batches, dependencies, runs
+from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps
 from actorjobs._store.sql.run_rows import row_to_summary
-from actorjobs._store.versions.results import is_other_version
+from actorjobs._store.sql.run_types import KeyedRun, RunRow, SummaryRow
+from actorjobs._store.versions.results import LinkVersions
 from actorjobs.errors import ActorJobsError
 
 Candidates: TypeAlias = tuple[Collection[str], Collection[str]]
@@ -72,8 +73,27 @@ CORRUPT_INPUT_REASON = "corrupt: the payload or the result of a dependency canno
 _TIMING_COLUMNS = ("state", "available_at", "expires_at", "expires_in", "uniqueness_config")
 """The columns that a deferred run gets back when it acquires its unique key."""
 
-_RUNS = select(runs)
-_BLOCKED_RUNS = _RUNS.where(*IS_BLOCKED)
+_DISPATCH_ORDER = runs.c.inserted_at, runs.c.insert_seq
+
+
+@dataclass(frozen=True)
+class _BlockedRun(KeyedRun):
+    queue: str
+    next_attempt: int
+    next_seq: int
+    is_unique: bool
+
+
+@dataclass(frozen=True)
+class _CanceledBatch(TypedRow):
+    """The `Ending` of a batch, whose `finished_at` is the time of its cancellation."""
+
+    id: str
+    state: str
+    finished_at: datetime
+
+
+_BLOCKED_SUMMARIES = SummaryRow.select(runs).where(*IS_BLOCKED)
 _ANY_PENDING = text(f"""
 SELECT 'dependency' FROM (SELECT depends_on_id FROM actorjobs_dependencies LIMIT 1) found
 UNION ALL
@@ -96,11 +116,11 @@ _BLOCKED = (
     .distinct()
 )
 _LOCK_BLOCKED = (
-    select(
-        *runs.c["id", "queue", "job", "tenant", "unique_digest"],
-        (runs.c.attempt + 1).label("next_attempt"),
-        (runs.c.seq + 1).label("next_seq"),
-        runs.c.uniqueness_config.is_not(None).label("is_unique"),
+    _BlockedRun.select(
+        runs,
+        next_attempt=runs.c.attempt + 1,
+        next_seq=runs.c.seq + 1,
+        is_unique=runs.c.uniqueness_config.is_not(None),
     )
     .where(among(runs.c.id), unindexed(runs.c.namespace == bindparam("namespace"), *IS_BLOCKED))
     .with_for_update(skip_locked=True)
@@ -133,9 +153,9 @@ _HAS_PENDING_DEPENDENCY = (
     .exists()
 )
 _RESOLVED = (
-    _BLOCKED.add_columns(*runs.c[DISPATCH_ORDER])
+    _BLOCKED.add_columns(*_DISPATCH_ORDER)
     .where(runs.c.namespace == bindparam("namespace"), ~_HAS_PENDING_DEPENDENCY)
-    .order_by(*runs.c[DISPATCH_ORDER])
+    .order_by(*_DISPATCH_ORDER)
     .limit(BATCH_SIZE)
 )
 """The query for blocked runs that have no pending dependencies left."""
@@ -158,8 +178,11 @@ class DependencyStore(Repository):
         )
         awaited = _filter_referenced(ended, [run_id for kind, run_id in first if kind == "wait"])
         depended_on = _filter_referenced(ended, [run_id for kind, run_id in first if kind == "dependency"])
-        signal = partial(signal_waits, self._context, ended=awaited)
-        resumed, deferred = await self._context.database.write(signal, only="polling") if awaited else ((), ())
+        resumed: Sequence[NextAttempt] = ()
+        deferred: Collection[str] = ()
+        if awaited:
+            signal = partial(signal_waits, self._context, ended=awaited)
+            resumed, deferred = await self._context.database.write(signal, only="polling")
 
         def find(connection: Connection) -> Candidates:
             run_ids, dependent_batches = find_affected(connection, depended_on)
@@ -172,7 +195,7 @@ class DependencyStore(Repository):
         """Advance all runs and batches that a call to `unblock` has missed."""
         parameters = {"namespace": self._context.namespace}
         pending = await self._context.database.write(
-            lambda connection: {row[0] for row in connection.execute(_ANY_PENDING, parameters)}, only="one statement"
+            lambda connection: set(connection.scalars(_ANY_PENDING, parameters)), only="one statement"
         )
         if not pending:
             return UnblockResult()
@@ -219,11 +242,11 @@ class DependencyStore(Repository):
 
         The runs of the batch have to be retried separately.
         """
-        query = select(batches.c.id, batches.c.state, batches.c.canceled_at.label("finished_at")).where(
+        query = _CanceledBatch.select(batches, finished_at=batches.c.canceled_at).where(
             batches.c.namespace == self._context.namespace, batches.c.id == batch_id, batches.c.canceled_at.is_not(None)
         )
-        causes = connection.execute(query).mappings().all()
-        canceled = [row["id"] for row in causes]
+        causes = _CanceledBatch.read_all(connection.execute(query).mappings())
+        canceled = [batch.id for batch in causes]
         was_open = batches.c.id.in_(canceled), batches.c.sealed_at.is_(None)
         still_open = update(batches).where(*was_open).values(canceled_at=None, finally_at=None)
         connection.execute(still_open.values(state=BatchState.OPEN.value, ended_at=None))
@@ -252,7 +275,7 @@ class DependencyStore(Repository):
         A failed run leads to its successor, and a blocked run to its chain's current link.
         """
         holder = find_current_holders(self._context, connection, [run_id]).get(run_id)
-        return find_current_link(connection, run_id if holder is None else holder["id"])
+        return find_current_link(connection, run_id if holder is None else holder.id)
 
     @reads
     def list_stuck(self, connection: Connection, limit: int) -> Sequence[Dependency]:
@@ -297,7 +320,7 @@ def _find_actions(context: StoreContext, connection: Connection, batch_ids: Coll
 def _advance_runs(context: StoreContext, connection: Connection, run_ids: list[str]) -> UnblockResult:
     """Unblock, cancel or dead-letter the runs that no longer need to wait."""
     rows = connection.execute(_LOCK_BLOCKED, {"ids": run_ids, "namespace": context.namespace})
-    locked = {row["id"]: row for row in rows.mappings()}
+    locked = {run.id: run for run in _BlockedRun.read_all(rows.mappings())}
     decisions = _decide_locked(connection, sorted(locked))
     causes = {run_id: cause for run_id, cause in decisions.items() if cause is not None}
     ready = [run_id for run_id in decisions if run_id not in causes]
@@ -306,7 +329,7 @@ def _advance_runs(context: StoreContext, connection: Connection, run_ids: list[s
     skipped = inputs.deferred.union(inputs.rejected, inputs.corrupt)
     free = [locked[run_id] for run_id in ready if run_id not in skipped]
     overtaking = find_overtaking(context, connection, free)
-    free = [row for row in free if row["id"] not in overtaking]
+    free = [run for run in free if run.id not in overtaking]
     # Read the time last, so that it is not earlier than any change observed above.
     now = context.now(connection)
     due, canceled = _start(context, connection, free, inputs.merged, now)
@@ -357,8 +380,27 @@ def _fetch_dependencies(connection: Connection, query: Any) -> list[Dependency]:
     return [Dependency(**row) for row in connection.execute(ordered).mappings()]
 
 
+@dataclass(frozen=True)
+class _UnmetDependency(TypedRow):
+    """A dependency on a run or batch that has not succeeded."""
+
+    dependent_id: str
+    depends_on_id: str
+    run_state: str | None
+    batch_id: str | None
+
+    @property
+    def final_outcome(self) -> str | None:
+        """The wording for the reason why the dependency will never be met, or `None` if it still may be."""
+        if self.batch_id is not None:
+            return None
+        if self.run_state is None:
+            return "was deleted"
+        return _CANCELS_DEPENDENTS.get(self.run_state)
+
+
 _UNMET = (
-    select(dependencies.c.dependent_id, dependencies.c.depends_on_id, upstream_runs.c.state, batches.c.id)
+    _UnmetDependency.select(dependencies, run_state=upstream_runs.c.state, batch_id=batches.c.id)
     .select_from(WITH_UPSTREAM)
     .where(among(dependencies.c.dependent_id), IS_DECLARED)
     .where(or_(upstream_runs.c.state.is_(None), upstream_runs.c.state != RunState.SUCCEEDED.value))
@@ -373,62 +415,78 @@ def _decide(connection: Connection, run_ids: Collection[str]) -> dict[str, Cause
         A mapping from run ID to `None` if the run may start, or to the reason why it
             never will. Runs that must keep waiting are omitted.
     """
-    rows = connection.execute(_UNMET, {"ids": list(run_ids)}).all() if run_ids else ()
+    if not run_ids:
+        return {}
     blocked: set[str] = set()
     causes: dict[str, Cause] = {}
-    for run_id, depends_on_id, state, batch in rows:
-        outcome: str | None = None
-        if batch is None:
-            outcome = "was deleted" if state is None else _CANCELS_DEPENDENTS.get(state)
-        if outcome is None:
-            blocked.add(run_id)
+    for unmet in _UnmetDependency.read_all(connection.execute(_UNMET, {"ids": list(run_ids)}).mappings()):
+        if unmet.final_outcome is None:
+            blocked.add(unmet.dependent_id)
         else:
-            causes[run_id] = Cause(f"it waited for {depends_on_id}, which {outcome}", canceled_with=depends_on_id)
+            reason = f"it waited for {unmet.depends_on_id}, which {unmet.final_outcome}"
+            causes[unmet.dependent_id] = Cause(reason, canceled_with=unmet.depends_on_id)
     return {run_id: causes.get(run_id) for run_id in run_ids if run_id in causes or run_id not in blocked}
 
 
 def _start(
-    context: StoreContext, connection: Connection, rows: Sequence[Values], merged: Mapping[str, Values], now: datetime
+    context: StoreContext,
+    connection: Connection,
+    rows: Sequence[_BlockedRun],
+    merged: Mapping[str, _MergedInput],
+    now: datetime,
 ) -> tuple[list[NextAttempt], list[RunSummary]]:
     """Unblock locked runs with their merged payloads.
 
     Returns:
         The runs that became due, and the unique runs that were canceled instead.
     """
-    values = {row["id"]: {"available_at": now, "seq": row["next_seq"], **merged.get(row["id"], {})} for row in rows}
-    unique = {row["id"]: values[row["id"]] for row in rows if row["is_unique"]}
-    canceled = _start_unique(context, connection, unique, now) if unique else []
-    update_runs(connection, {run_id: values[run_id] for run_id in values if run_id not in unique})
-    canceled_ids = {run.run_id for run in canceled}
-    started = [row for row in rows if row["id"] not in canceled_ids]
-    delete_among(connection, dependencies.c.dependent_id, [row["id"] for row in started])
-    return [NextAttempt(row["queue"], row["job"], row["id"], row["next_attempt"]) for row in started], canceled
+    plain: dict[str, Values] = {}
+    unique: dict[str, Values] = {}
+    for run in rows:
+        values: dict[str, Any] = {"available_at": now, "seq": run.next_seq}
+        if run.id in merged:
+            values |= merged[run.id]._asdict()
+        if run.is_unique:
+            unique[run.id] = values
+        else:
+            plain[run.id] = values
+    canceled = _start_unique(context, connection, unique, merged, now) if unique else []
+    update_runs(connection, plain)
+    canceled_ids = {summary.run_id for summary in canceled}
+    started = [run for run in rows if run.id not in canceled_ids]
+    delete_among(connection, dependencies.c.dependent_id, [run.id for run in started])
+    return [NextAttempt(run.queue, run.job, run.id, run.next_attempt) for run in started], canceled
 
 
 def _start_unique(
-    context: StoreContext, connection: Connection, values: Mapping[str, Values], now: datetime
+    context: StoreContext,
+    connection: Connection,
+    values: Mapping[str, Values],
+    merged: Mapping[str, _MergedInput],
+    now: datetime,
 ) -> list[RunSummary]:
     """Acquire the keys of locked unique runs, and give the runs their new `values`.
 
     Returns:
         The runs that were canceled because they could not acquire their keys.
     """
-    rows = context.fetch_by_id(connection, _RUNS, values, lock=True)
+    rows = context.fetch_by_id(connection, RunRow, values, lock=True)
     new: list[NewRun] = []
     causes: dict[str, Cause] = {}
     updates = dict(values)
-    for row in sorted(rows.values(), key=itemgetter(*DISPATCH_ORDER)):
-        run_id = row["id"]
+    for run in sorted(rows.values(), key=lambda run: run.dispatch_order):
+        payload, input_from = merged.get(run.id, (run.payload, None))
         try:
-            payload = context.cipher.decrypt(run_id, values[run_id].get("payload", row["payload"]))
-            envelope, new_row = describe_as_dispatch(context, row, payload)
+            dispatch = describe_as_dispatch(run, context.cipher.decrypt(run.id, payload))
         except ActorJobsError as error:
-            causes[run_id] = Cause(f"its unique key could not be acquired: {error}")
+            causes[run.id] = Cause(f"its unique key could not be acquired: {error}")
             continue
-        new.append((envelope, new_row | {"input_from": values[run_id].get("input_from")}))
-        if envelope.run_at is not None:  # The run was deferred.
-            timed = add_timestamps(new[-1], now, lambda at: at)
-            updates[run_id] = {**values[run_id], **{name: timed[name] for name in _TIMING_COLUMNS}}
+        dispatch.row["input_from"] = input_from
+        new.append(dispatch)
+        if dispatch.envelope.run_at is not None:  # The run was deferred.
+            timed = add_timestamps(dispatch, now, lambda at: at)
+            timing = {name: timed[name] for name in _TIMING_COLUMNS}
+            updates[run.id] = {**values[run.id], **timing}
     duplicates = start_unique(context, connection, new, updates, now)
     for run_id, other in duplicates.items():
         causes[run_id] = Cause(f"{DUPLICATE_REASON} {other}, which does the work instead")
@@ -442,17 +500,23 @@ def _finish(connection: Connection, causes: Mapping[str, Cause], state: RunState
     """Cancel or dead-letter blocked runs. They keep their dependencies, which a retry checks again."""
     if not causes:
         return []
-    rows = lock_rows(connection, _BLOCKED_RUNS, causes)
+    rows = SummaryRow.read_all(lock_rows(connection, _BLOCKED_SUMMARIES, causes))
     if rows:
         finish_blocked(connection, rows, state, now, causes)
     return [replace(row_to_summary(row), state=state) for row in rows]
 
 
+class _MergedInput(NamedTuple):
+    """The new values of a run that takes the result of another run. The payload is in stored form."""
+
+    payload: str
+    input_from: str
+
+
 class _Inputs(NamedTuple):
     """The outcome of merging results into payloads, by run ID."""
 
-    merged: dict[str, Values]
-    """The new values of `payload`, in stored form, and of `input_from`."""
+    merged: dict[str, _MergedInput]
     corrupt: set[str]
     """The runs whose payload or input cannot be read."""
     deferred: set[str]
@@ -461,16 +525,43 @@ class _Inputs(NamedTuple):
     """The runs that cannot take their input."""
 
 
-_INPUTS = (
-    select(
+@dataclass(frozen=True)
+class _Link(LinkVersions):
+    """A dependency, with the payload of the dependent and the result of the upstream run."""
+
+    dependent_id: str
+    depends_on_id: str
+    input_fields: str | None
+    """The fields that take the result, as JSON, or `None` if the dependent takes no result."""
+    job: str
+    payload: str
+    result: str | None
+    upstream_state: str | None
+    upstream_reason: str | None
+
+    @property
+    def is_input_lost(self) -> bool:
+        """Whether the dependent takes a result that could not be stored."""
+        return self.input_fields is not None and is_result_rejected(self.upstream_state or "", self.upstream_reason)
+
+    @property
+    def lacks_key(self) -> bool:
+        """Whether this process lacks the key for the payload or the input."""
+        return is_encrypted(self.payload) or (bool(self.input_fields) and is_encrypted(self.result))
+
+
+_LINKS = (
+    _Link.select(
         dependencies,
-        *runs.c["job", "payload"],
-        *upstream_runs.c["result", "result_version"],
-        upstream_runs.c.version.label("upstream_version"),
-        upstream_runs.c.state.label("upstream_state"),
-        upstream_runs.c.reason.label("upstream_reason"),
+        job=runs.c.job,
+        payload=runs.c.payload,
+        result=upstream_runs.c.result,
+        result_version=upstream_runs.c.result_version,
+        upstream_version=upstream_runs.c.version,
+        upstream_state=upstream_runs.c.state,
+        upstream_reason=upstream_runs.c.reason,
     )
-    .join(runs, runs.c.id == dependencies.c.dependent_id)
+    .join_from(dependencies, runs, runs.c.id == dependencies.c.dependent_id)
     .outerjoin(upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id)
     .where(among(dependencies.c.dependent_id))
     .where(or_(dependencies.c.input_fields.is_not(None), runs.c.uniqueness_config.is_not(None)))
@@ -480,38 +571,44 @@ _INPUTS = (
 def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequence[str]) -> _Inputs:
     """Merge the results of dependencies into the payloads of the runs that take them."""
     inputs = _Inputs(merged={}, corrupt=set(), deferred=set(), rejected={})
+    if not run_ids:
+        return inputs
     owners = {"payload": "dependent_id", "result": "depends_on_id"}
-    rows = context.fetch_all(connection, _INPUTS, {"ids": run_ids}, owners=owners) if run_ids else ()
-    for row in rows:
-        run_id = row["dependent_id"]
-        if row["input_fields"] is not None and is_result_rejected(row["upstream_state"], row["upstream_reason"]):
-            inputs.rejected[run_id] = Cause(
-                f"the required result of run {row['depends_on_id']} could not be stored. "
+    for link in _Link.read_all(context.fetch_all(connection, _LINKS, {"ids": run_ids}, owners=owners)):
+        if link.is_input_lost:
+            inputs.rejected[link.dependent_id] = Cause(
+                f"the required result of run {link.depends_on_id} could not be stored. "
                 "Fix the error recorded on that run, then dispatch the chain again"
             )
-        elif is_encrypted(row["payload"]) or (row["input_fields"] and is_encrypted(row["result"])):
-            inputs.deferred.add(run_id)
-        elif row["input_fields"] is not None:
-            returned = row["result_version"] or row["upstream_version"]
-            if row["result"] is not None and is_other_version(row, returned):
-                inputs.rejected[run_id] = Cause(
-                    f"it cannot safely take the result of run {row['depends_on_id']}, because the chain was not "
-                    f"dispatched for version {returned} of that job. Replay this run with a complete payload"
-                )
-                continue
-            try:
-                payload = merge_result(row["payload"], orjson.loads(row["input_fields"]), row["result"])
-            except (TypeError, ValueError):
-                inputs.corrupt.add(run_id)
-                continue
-            definition = context.jobs.definitions.get(row["job"])
-            limit = MAX_SIZE if definition is None else definition.max_size
-            if (size := len(payload.encode())) > limit:
-                inputs.rejected[run_id] = Cause(
-                    f"its payload would be {size:,} bytes with the result of run {row['depends_on_id']}, but the "
-                    f"limit is {limit:,}. Raise the max_size= of {row['job']} (up to 4 MiB), then retry this run"
-                )
-            else:
-                stored = context.cipher.encrypt(row["job"], run_id, payload, "payload")
-                inputs.merged[run_id] = {"payload": stored, "input_from": row["depends_on_id"]}
+        elif link.lacks_key:
+            inputs.deferred.add(link.dependent_id)
+        elif link.input_fields is not None:
+            _merge_payload(context, link, link.input_fields, inputs)
     return inputs
+
+
+def _merge_payload(context: StoreContext, link: _Link, input_fields: str, inputs: _Inputs) -> None:
+    """Merge one result into a payload, and add the outcome to `inputs`."""
+    run_id = link.dependent_id
+    if link.result is not None and not link.expects(link.returned_version):
+        inputs.rejected[run_id] = Cause(
+            f"it cannot safely take the result of run {link.depends_on_id}, because the chain was not "
+            f"dispatched for version {link.returned_version} of that job. Replay this run with a complete payload"
+        )
+        return
+    try:
+        payload = merge_result(link.payload, orjson.loads(input_fields), link.result)
+    except (TypeError, ValueError):
+        inputs.corrupt.add(run_id)
+        return
+    definition = context.jobs.definitions.get(link.job)
+    limit = MAX_SIZE if definition is None else definition.max_size
+    size = len(payload.encode())
+    if size > limit:
+        inputs.rejected[run_id] = Cause(
+            f"its payload would be {size:,} bytes with the result of run {link.depends_on_id}, but the "
+            f"limit is {limit:,}. Raise the max_size= of {link.job} (up to 4 MiB), then retry this run"
+        )
+        return
+    stored = context.cipher.encrypt(link.job, run_id, payload, "payload")
+    inputs.merged[run_id] = _MergedInput(stored, link.depends_on_id)

@@ -22,7 +22,7 @@ from actorjobs._store.limits.budgets import measure_demand
 from actorjobs._store.limits.keys import KeyLocks, LockedKeys, load_limiters
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads
-from actorjobs._store.limits.positions import OrderStatus, is_holder, is_holding, is_overtaken
+from actorjobs._store.limits.positions import OrderStatus, is_holding, is_overtaken
 from actorjobs._store.reports import LimitSetting, LimitUsage
 from actorjobs._store.schema.columns import Values, from_micros
 from actorjobs._store.schema.tables import (
@@ -110,7 +110,7 @@ class LimitStore(Repository):
     def order_status(self, connection: Connection, run_id: str) -> OrderStatus:
         """Return the relation of a finished run to the other runs of its `Ordered` key."""
         row = self._context.fetch_run_row(connection, run_id)
-        return OrderStatus(row["order_key"], is_holder(row), is_overtaken(connection, row))
+        return OrderStatus(row.order_key, row.is_order_holder, is_overtaken(connection, row))
 
     @reads
     def exhausted(self, connection: Connection, keys: Collection[str]) -> Sequence[LimitUsage]:

@@ -90,7 +90,7 @@ def _start_entry(at: datetime, number: int, detail: Mapping[str, Any] | None = N
 
 def _end_entry(row: Values) -> HistoryEntry:
     detail: dict[str, Any] = {"worker": row["worker"]}
-    error = read_error(row)
+    error = read_error(row["error"])
     if error:
         detail |= {"error": error["name"], "message": error["message"]}
     state = RunState(row["next_state"])

@@ -29,6 +29,7 @@ from actorjobs._store.schema.columns import (
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.corruption import MAX_INTEGER
+from actorjobs._store.sql.run_types import RunRow
 
 _STORED_AS = {"run_id": "id", "owner": "claimed_by"}
 CLAIM_COLUMNS = {
@@ -117,27 +118,26 @@ NO_FIRST_SUCCESS: Mapping[str, None] = dict.fromkeys(("actor", "span_id", "trace
 """The values in a run's row if its attempts have rows of their own."""
 
 
-def is_first_success(row: Values) -> bool:
-    """Check whether a run's row or a `settled_row` shows a first attempt that succeeded."""
-    return bool(row["attempt"] == 1 and row["state"] == "succeeded")
-
-
 def needs_attempt_row(settled: Values) -> bool:
     """Evaluate the negation of `IN_RUN_ROW_SQL` for a `settled_row`."""
-    return not is_first_success(settled) or settled["error"] is not None or settled["log"] is not None
+    is_first_success = settled["attempt"] == 1 and settled["state"] == "succeeded"
+    return not is_first_success or settled["error"] is not None or settled["log"] is not None
 
 
-def first_success_row(run: Values) -> Values:
+def first_success_row(run: RunRow) -> Values:
     """Build the row of `attempts` that a run's first success would have had."""
-    return {name: run[name] for name in NO_FIRST_SUCCESS} | {
-        "run_id": run["id"],
+    return {
+        "run_id": run.id,
         "number": 1,
         "outcome": Outcome.SUCCEEDED.value,
         "next_state": RunState.SUCCEEDED.value,
-        "started_at": run["attempted_at"],
-        "ended_at": run["finished_at"],
-        "worker": run["claimed_by"],
+        "started_at": run.attempted_at,
+        "ended_at": run.finished_at,
+        "worker": run.claimed_by,
+        "actor": run.actor,
         "error": None,
+        "span_id": run.span_id,
+        "trace_id": run.trace_id,
     }
 
 

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import count
-from typing import Any, TypeAlias
+from typing import Any, Literal, NamedTuple, NotRequired, TypeAlias, TypedDict, cast
 
 from sqlalchemy import Double, TextClause, bindparam, text
 
@@ -23,10 +23,54 @@ from actorjobs._store.schema.columns import EPOCH, UtcDateTime
 from actorjobs._store.schema.tables import OrderRank, runs
 from actorjobs.errors import ActorJobsError
 
-NewRun: TypeAlias = tuple[Envelope, dict[str, Any]]
-"""An envelope and its row, as built by `envelope_to_row`."""
 
-NewRows: TypeAlias = Sequence[dict[str, Any] | ActorJobsError]
+class NewRow(TypedDict):
+    """The row of a new run, as built by `envelope_to_row`. It is a dictionary for the speed of bulk inserts."""
+
+    id: str
+    job: str
+    version: int
+    queue: str
+    payload: str
+    constructor_args: str | None
+    tenant: str
+    traceparent: str | None
+    tracestate: str | None
+    baggage: str | None
+    max_attempts: int
+    retry: str | None
+    timeout: float | None
+    retention: float | None
+    parent: str | None
+    batch: str | None
+    is_intermediate: bool | None
+    replay_of: str | None
+    deduplication_key: str | None
+    expires_in: float | None
+    priority: int
+    idempotency_key: str | None
+    tags: str | None
+    meta: str | None
+    partition_key: str
+    costs: str | None
+    fingerprint: str | None
+    uniqueness_config: str | None
+    unique_digest: str | None
+    insert_seq: int
+    order_key: str | None
+    order_rank: int | None
+    input_from: NotRequired[str | None]
+    """Set only for an unblocked chain link, which may replace a duplicate instead of being inserted."""
+
+
+class NewRun(NamedTuple):
+    """An envelope and its row."""
+
+    envelope: Envelope
+    row: NewRow
+
+
+NewRows: TypeAlias = Sequence[NewRow | ActorJobsError]
 """The row for each envelope, or the error that prevents storing it."""
 
 LARGE_INSERT_SIZE = 1000
@@ -44,7 +88,7 @@ COLUMNS = (
 """The columns that `envelope_to_row` returns, in order."""
 TIMESTAMP_COLUMNS = ("state", "inserted_at", "available_at", "expires_at", "key_expires_at")
 """The columns that `add_timestamps` adds."""
-PER_RUN_COLUMNS = ("id", "payload", "traceparent")
+PER_RUN_COLUMNS: Sequence[Literal["id", "payload", "traceparent"]] = ("id", "payload", "traceparent")
 """The columns that differ between the runs of one `Envelopes` object.
 
 They are in the same order as the values in `Envelopes.entries`.
@@ -59,7 +103,7 @@ _insert_seq = count()
 
 
 def envelopes_to_rows(envelopes: Sequence[Envelope]) -> NewRows:
-    rows: list[dict[str, Any] | ActorJobsError] = []
+    rows: list[NewRow | ActorJobsError] = []
     for envelope in [envelopes.shared] if isinstance(envelopes, Envelopes) else envelopes:
         try:
             rows.append(envelope_to_row(envelope))
@@ -76,19 +120,20 @@ def envelopes_to_rows(envelopes: Sequence[Envelope]) -> NewRows:
     ]
 
 
-def envelope_to_row(envelope: Envelope) -> dict[str, Any]:
+def envelope_to_row(envelope: Envelope) -> NewRow:
     """Build the row of a new run, without the columns that `add_timestamps` adds.
 
     Raises:
         InvalidOption: The envelope has a value that a supported database would reject.
             Checking here keeps it from failing the whole group commit.
     """
-    row = to_stored_fields(envelope)
+    row = cast("NewRow", to_stored_fields(envelope))
     row["tenant"] = envelope.tenant or ""
     row["deduplication_key"] = derive_run_key(envelope)
     is_compared = envelope.idempotency_key is not None or "body_digest" in vars(envelope)
     row["fingerprint"] = fingerprint(envelope, row["payload"]) if is_compared else None
-    row["uniqueness_config"] = row["unique_digest"] = None
+    row["uniqueness_config"] = None
+    row["unique_digest"] = None
     unique = envelope.unique
     if unique is not None:
         digest = unique_digest(envelope)
@@ -216,10 +261,10 @@ def digest_at(digest: str | None, unique: Mapping[str, Any] | None, at: datetime
     return str(parsed._replace(period=str(number)))
 
 
-def find_period_end(row: Mapping[str, Any]) -> datetime | None:
+def find_period_end(digest: str, uniqueness_config: str) -> datetime | None:
     """Return the end of the period whose unique key a stored run holds, if any."""
     try:
-        number = int(UniqueDigest.parse(row["unique_digest"]).period or "")
-        return EPOCH + timedelta(seconds=(number + 1) * decode(row["uniqueness_config"])["period"])
+        number = int(UniqueDigest.parse(digest).period or "")
+        return EPOCH + timedelta(seconds=(number + 1) * decode(uniqueness_config)["period"])
     except (ActorJobsError, LookupError, OverflowError, TypeError, ValueError):  # There is none, or the row is corrupt.
         return None

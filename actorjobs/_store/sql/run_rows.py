@@ -1,14 +1,14 @@
 """Convert stored rows to runs, attempts, and envelopes.
 
-A column is read if `Run` has a field of the same name.
+A column is read if `Run` has a field of the same name. `row_to_run` takes untyped values,
+because building a `RunRow` first would slow down every list of runs.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 from actorjobs._codec import decode_frames
 from actorjobs._codec.encryption import is_encrypted, missing_key_error, parse_key_id
@@ -31,17 +31,14 @@ from actorjobs._store.schema.tables import attempts, runs
 from actorjobs._store.sql.attempt_rows import (
     NO_FIRST_SUCCESS,
 )
-from actorjobs._store.sql.corruption import from_json, read_json_column, sanitize_row
+from actorjobs._store.sql.corruption import from_json, read_json, read_json_column, read_sanitized, sanitize_row
+from actorjobs._store.sql.run_types import RUN_COLUMNS, RunId, RunRow, SummaryRow
 from actorjobs.errors import PayloadInvalid
+
+R = TypeVar("R", bound=RunId)
 
 _RUN_FIELDS = {field.name for field in fields(Run)} - NO_FIRST_SUCCESS.keys()
 _JSON_TYPES = {"payload": object, "first_payload": object, "result": object, "tags": list}
-RUN_COLUMNS = [sys.intern(f"{column.name}") for column in runs.c]
-"""The column names of the runs table, as interned strings.
-
-SQLAlchemy uses a subclass of `str` for names. Such names are slow as keyword arguments,
-because Python compares each of them with every parameter name.
-"""
 _JSON_COLUMNS = {name: _JSON_TYPES.get(name, dict) for name in RUN_COLUMNS if isinstance(runs.c[name].type, JsonText)}
 _PLAIN_COLUMNS = [name for name in RUN_COLUMNS if name in _RUN_FIELDS and name not in _JSON_COLUMNS]
 OMITTED = "omitted"
@@ -96,37 +93,49 @@ def row_to_run(row: Values, finished_attempts: Sequence[Attempt] = (), script: s
     )
 
 
-def follow_links(rows: Mapping[str, Values], run: Values | None, link: str) -> dict[str, Values]:
-    """Return a run and the runs in `rows` that its `link` column leads to, by ID."""
-    found: dict[str, Values] = {}
-    while run is not None and run["id"] not in found:
-        found[run["id"]] = run
-        run = rows.get(run[link])
+def may_have_errors(row: Values) -> bool:
+    """Return `False` if a run's row shows that none of its attempts has an error."""
+    if row["reason"]:
+        return True
+    if row["attempt"] == 1:
+        return row["state"] not in (RunState.RUNNING, RunState.SUCCEEDED)
+    return bool(row["attempt"] != 0)
+
+
+def follow_links(rows: Mapping[str, R], start: R, get_link: Callable[[R], str | None]) -> dict[str, R]:
+    """Return a run and the runs in `rows` that its link leads to, transitively and by ID."""
+    found: dict[str, R] = {}
+    run: R | None = start
+    while run is not None and run.id not in found:
+        found[run.id] = run
+        run = rows.get(get_link(run) or "")
     return found
 
 
-def read_error(row: Values) -> dict[str, Any]:
-    """Return the name, message, stack, and frames of an attempt's or a step's error.
+def read_error(text: str | None) -> dict[str, Any]:
+    """Return the name, message, stack, and frames of an attempt's or a step's stored error.
 
-    The result is empty if the row has no error.
+    The result is empty if there is no error.
     """
-    if row["error"] is None:
+    if text is None:
         return {}
-    corruption: list[str] = []
-    stored: Mapping[str, Any] = read_json_column(row, "error", dict, corruption) or {}
+    stored: Mapping[str, Any] = read_json(text, dict) or {}
     details = {name: str(stored.get(name, "")) for name in ("name", "message", "stack")}
     if not details["name"]:
         return {"name": "Corrupt", "message": "The stored error cannot be read."}
-    if is_encrypted(row["error"]):
-        details["message"] = str(missing_key_error(parse_key_id(row["error"])))
+    if is_encrypted(text):
+        details["message"] = str(missing_key_error(parse_key_id(text)))
     return {**details, "frames": decode_frames(stored.get("frames"))}
 
 
-def read_names(row: Values) -> tuple[str, ...]:
-    """Return a row's `hidden_fields`. If they are corrupt, the whole value is hidden."""
-    corruption: list[str] = []
-    names: list[object] = read_json_column(row, "hidden_fields", list, corruption) or []
-    return ("",) if corruption else tuple(map(str, names))
+def read_hidden_fields(text: str | None) -> tuple[str, ...]:
+    """Parse a row's `hidden_fields`. If they are corrupt, the whole value is hidden."""
+    if text is None:
+        return ()
+    names: list[object] | None = read_json(text, list)
+    if names is None:
+        return ("",)
+    return tuple(map(str, names))
 
 
 def row_to_attempt(row: Values, trace_id: str | None) -> Attempt:
@@ -134,7 +143,7 @@ def row_to_attempt(row: Values, trace_id: str | None) -> Attempt:
     row, _ = sanitize_row(attempts, row)
     copied = ("run_id", "number", "started_at", "ended_at", "worker", "actor", "span_id")
     origin = {"attempt": row["number"], "attempt_by": row["worker"], "attempted_at": row["started_at"]}
-    error = read_error(row)
+    error = read_error(row["error"])
     return Attempt(
         **{name: row[name] for name in copied},
         outcome=Outcome(row["outcome"]),
@@ -174,24 +183,27 @@ _NOT_REPLAYED = {
 _REPLAYED = [name for name in Envelope.model_fields if name in runs.c and name not in _NOT_REPLAYED]
 
 
-def row_to_envelope(row: Values) -> Envelope:
+def row_to_envelope(row: RunRow) -> Envelope:
     """Build a new envelope that replays a run with its original dispatch options.
 
     Raises:
         EncryptionKeyMissing: The run cannot be decrypted.
         PayloadInvalid: The row is corrupt.
     """
-    run = row_to_run(row)
+    stored = row.to_values()
+    run = row_to_run(stored)
     if run.missing_key is not None:
         raise missing_key_error(run.missing_key)
     if run.corruption is not None:
         raise PayloadInvalid(
             f"Run {run.id} is corrupt ({run.corruption}). Fix its row, or dispatch the job again and delete this run."
         )
-    values = {name: getattr(run, name) if name in _RUN_FIELDS else row[name] for name in _REPLAYED}
-    values |= {"constructor_args": dict(run.constructor_args), "meta": dict(run.meta), "retry": from_json(row["retry"])}
-    values["timeout"] = row["timeout"]  # Only an override is replayed.
-    return Envelope(**values, replay_of=run.id, deduplication_key=row["deduplication_key"] or run.id)
+    values = {name: getattr(run, name) if name in _RUN_FIELDS else stored[name] for name in _REPLAYED}
+    values["constructor_args"] = dict(run.constructor_args)
+    values["meta"] = dict(run.meta)
+    values["retry"] = from_json(row.retry)
+    values["timeout"] = row.timeout  # Only an override is replayed.
+    return Envelope(**values, replay_of=run.id, deduplication_key=row.deduplication_key or run.id)
 
 
 def parse_envelope(stored: object) -> Envelope:
@@ -208,19 +220,16 @@ def parse_envelope(stored: object) -> Envelope:
     return Envelope.model_validate(stored)
 
 
-SUMMARY_COLUMNS = ("id", "job", "queue", "tenant", "batch", "state", "attempt", "seq", "cancel_requested_at")
-
-
-def row_to_summary(row: Values) -> RunSummary:
-    row, _ = sanitize_row(runs, row)
+def row_to_summary(stored: SummaryRow) -> RunSummary:
+    [row] = read_sanitized(SummaryRow, runs, [vars(stored)])
     return RunSummary(
-        run_id=row["id"],
-        job=row["job"],
-        queue=row["queue"],
-        tenant=row["tenant"] or None,
-        batch=row["batch"],
-        state=RunState(row["state"]),
-        attempt=row["attempt"],
-        seq=row["seq"],
-        is_cancel_requested=row["cancel_requested_at"] is not None,
+        run_id=row.id,
+        job=row.job,
+        queue=row.queue,
+        tenant=row.tenant or None,
+        batch=row.batch,
+        state=RunState(row.state),
+        attempt=row.attempt,
+        seq=row.seq,
+        is_cancel_requested=row.is_cancel_requested,
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 
 from sqlalchemy import Connection, func, select
 
@@ -16,7 +17,6 @@ from actorjobs._model.timing import ScheduleState
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
-    CALLBACK_COLUMNS,
     IS_UNFINISHED_BATCH,
     batches,
     dependencies,
@@ -24,9 +24,61 @@ from actorjobs._store.schema.tables import (
     schedules,
     steps,
 )
+from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.run_rows import parse_envelope
-from actorjobs._store.versions.results import is_other_version
+from actorjobs._store.sql.run_types import RunId
+from actorjobs._store.versions.results import LinkVersions
 from actorjobs.errors import PayloadInvalid, StoreUnavailable
+
+
+@dataclass(frozen=True)
+class _Payload(RunId):
+    """The payload of a run, and the runs that it may come from."""
+
+    payload: str
+    version: int
+    replay_of: str | None
+    input_from: str | None
+
+
+@dataclass(frozen=True)
+class _BlockedLink(LinkVersions):
+    """A chain link that waits for the result of an upstream run."""
+
+    id: str
+    job: str
+    version: int
+    upstream_job: str
+    upstream_state: str
+
+
+@dataclass(frozen=True)
+class _StoredSchedule(TypedRow):
+    name: str
+    envelope: str
+
+
+@dataclass(frozen=True)
+class _StoredCallbacks(TypedRow):
+    id: str
+    then_calls: str | None
+    catch_calls: str | None
+    finally_calls: str | None
+
+
+_upstream = runs.alias("upstream")
+_BLOCKED_LINKS = (
+    _BlockedLink.select(
+        runs,
+        source_version=dependencies.c.source_version,
+        upstream_job=_upstream.c.job,
+        upstream_version=_upstream.c.version,
+        upstream_state=_upstream.c.state,
+        result_version=_upstream.c.result_version,
+    )
+    .join_from(dependencies, runs, runs.c.id == dependencies.c.dependent_id)
+    .join(_upstream, _upstream.c.id == dependencies.c.depends_on_id)
+)
 
 
 class JobStore(Repository):
@@ -68,19 +120,23 @@ class JobStore(Repository):
         A run that has recorded steps or continued as new has already accepted the result.
         """
         has_steps = select(steps.c.run_id).where(steps.c.run_id == runs.c.id).exists()
-        query = select(*runs.c["id", "payload", "version", "replay_of", "input_from"]).where(
-            runs.c.generation == 1, ~has_steps
-        )
+        is_new = runs.c.generation == 1, ~has_steps
         merged: set[str] = set()
-        current = self._context.fetch_by_id(connection, query, run_ids)
+        current = self._context.fetch_by_id(connection, _Payload, run_ids, *is_new)
         while current:
-            merged.update(run_id for run_id, run in current.items() if run["input_from"])
-            replays = {run_id: run for run_id, run in current.items() if run["replay_of"] and run_id not in merged}
-            originals = self._context.fetch_by_id(connection, query, (run["replay_of"] for run in replays.values()))
+            original_ids: dict[str, str] = {}
+            for run_id, run in current.items():
+                if run.input_from:
+                    merged.add(run_id)
+                elif run.replay_of:
+                    original_ids[run_id] = run.replay_of
+            originals = self._context.fetch_by_id(connection, _Payload, original_ids.values(), *is_new)
+            replays = current
             current = {}
-            for run_id, run in replays.items():
-                original = originals.get(run["replay_of"])
-                if original and (original["version"], original["payload"]) == (run["version"], run["payload"]):
+            for run_id, original_id in original_ids.items():
+                replay = replays[run_id]
+                original = originals.get(original_id)
+                if original is not None and original.version == replay.version and original.payload == replay.payload:
                     current[run_id] = original
         return [run_id in merged for run_id in run_ids]
 
@@ -88,26 +144,16 @@ class JobStore(Repository):
     def find_mixed_links(self, connection: Connection) -> set[str]:
         """Return the IDs of the blocked chain links that would mix two versions under this code."""
         jobs = self._context.jobs.definitions
-        upstream = runs.alias("upstream")
-        query = (
-            select(
-                *runs.c["id", "job", "version"],
-                dependencies.c.source_version,
-                *(upstream.c[name].label(f"upstream_{name}") for name in ("job", "version", "state")),
-                upstream.c.result_version,
-            )
-            .join_from(dependencies, runs, runs.c.id == dependencies.c.dependent_id)
-            .join(upstream, upstream.c.id == dependencies.c.depends_on_id)
-            .where(runs.c.namespace == self._context.namespace, dependencies.c.input_fields.is_not(None))
-        )
+        in_namespace = runs.c.namespace == self._context.namespace
+        query = _BLOCKED_LINKS.where(in_namespace, dependencies.c.input_fields.is_not(None))
         mixed: set[str] = set()
-        for link in self._context.fetch_all(connection, query):
-            returned = link["result_version"] or link["upstream_version"]
-            if link["upstream_state"] != RunState.SUCCEEDED and link["upstream_job"] in jobs:
-                returned = jobs[link["upstream_job"]].version
-            job = jobs.get(link["job"])
-            if is_other_version(link, returned) or (job and needs_upcast(job, link["version"])):
-                mixed.add(link["id"])
+        for link in _BlockedLink.read_all(connection.execute(query).mappings()):
+            returned = link.returned_version
+            if link.upstream_state != RunState.SUCCEEDED and link.upstream_job in jobs:
+                returned = jobs[link.upstream_job].version
+            job = jobs.get(link.job)
+            if not link.expects(returned) or (job is not None and needs_upcast(job, link.version)):
+                mixed.add(link.id)
         return mixed
 
     @reads
@@ -120,11 +166,16 @@ class JobStore(Repository):
         context = self._context
         is_stored = schedules.c.namespace == context.namespace, ~schedules.c.is_declared
         has_ended = schedules.c.state == ScheduleState.ENDED.value
-        rows = context.fetch_all(connection, select(*schedules.c["name", "envelope"]).where(*is_stored, ~has_ended))
-        lists = [(f"schedule {row['name']}", f"[{row['envelope']}]") for row in rows]
+        lists: list[tuple[str, str]] = []  # Each source, with its envelopes as a JSON array.
+        rows = context.fetch_all(connection, _StoredSchedule.select(schedules).where(*is_stored, ~has_ended))
+        for schedule in _StoredSchedule.read_all(rows):
+            lists.append((f"schedule {schedule.name}", f"[{schedule.envelope}]"))
         is_unfinished = batches.c.namespace == context.namespace, IS_UNFINISHED_BATCH
-        rows = context.fetch_all(connection, select(*batches.c["id", *CALLBACK_COLUMNS]).where(*is_unfinished))
-        lists += [(f"batch {row['id']}", row[name]) for row in rows for name in CALLBACK_COLUMNS if row[name]]
+        rows = context.fetch_all(connection, _StoredCallbacks.select(batches).where(*is_unfinished))
+        for batch in _StoredCallbacks.read_all(rows):
+            for calls in (batch.then_calls, batch.catch_calls, batch.finally_calls):
+                if calls:
+                    lists.append((f"batch {batch.id}", calls))
         envelopes: list[tuple[str, Envelope]] = []
         for source, text in lists:
             with suppress(TypeError, ValueError, PayloadInvalid):  # The row is corrupt, or its key is missing.

@@ -3,15 +3,44 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection
 
 from actorjobs._model.claims import Settlement
 from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, RunState
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.bulk import fetch_among, update_rows
-from actorjobs._store.schema.columns import Values
+from actorjobs._store.schema.bulk import Change, fetch_among, update_rows
 from actorjobs._store.schema.tables import dependencies, runs
+from actorjobs._store.schema.typed_row import TypedRow
+
+
+@dataclass(frozen=True)
+class LinkVersions(TypedRow):
+    """The versions of the job that precedes a chain link. The last two are `None` if its run was deleted."""
+
+    source_version: int | None
+    upstream_version: int | None
+    result_version: int | None
+
+    @property
+    def returned_version(self) -> int | None:
+        """The version that returned the result of the previous run."""
+        return self.result_version or self.upstream_version
+
+    def expects(self, version: int | None) -> bool:
+        """Return `True` if the link was dispatched for this version of the previous job."""
+        expected = self.source_version or self.upstream_version
+        return expected in (version, RAW_VERSION)
+
+
+@dataclass(frozen=True)
+class _StoredLink(TypedRow):
+    dependent_id: str
+    source_version: int | None
+
+
+_LINKS = _StoredLink.select(dependencies).where(dependencies.c.input_fields.is_not(None))
 
 
 class ResultVersionHook:
@@ -21,23 +50,20 @@ class ResultVersionHook:
         self._jobs = context.jobs.definitions
 
     def select(self, settlements: Sequence[Settlement]) -> list[Settlement]:
-        return [
-            settlement
-            for settlement in settlements
-            if settlement.result is not None
-            and (job := self._jobs.get(settlement.claim.job))
-            and job.version != settlement.claim.version
-        ]
+        selected: list[Settlement] = []
+        for settlement in settlements:
+            if settlement.result is not None:
+                job = self._jobs.get(settlement.claim.job)
+                if job is not None and job.version != settlement.claim.version:
+                    selected.append(settlement)
+        return selected
 
     def apply(self, connection: Connection, settled: Sequence[Settlement]) -> Collection[str]:
-        claims = (settlement.claim for settlement in settled)
-        changes = (
-            (
-                {"id": claim.run_id, "attempt": claim.attempt, "state": RunState.SUCCEEDED.value},
-                {"result_version": self._jobs[claim.job].version},
-            )
-            for claim in claims
-        )
+        changes: list[Change] = []
+        for settlement in settled:
+            claim = settlement.claim
+            succeeded = {"id": claim.run_id, "attempt": claim.attempt, "state": RunState.SUCCEEDED.value}
+            changes.append((succeeded, {"result_version": self._jobs[claim.job].version}))
         update_rows(connection, runs, changes)
         return ()
 
@@ -55,13 +81,8 @@ def find_source_versions(
             versions[result.run_id] = dispatched[source]
         elif source is not None and envelope.replay_of is not None:
             replayed[result.run_id] = envelope.replay_of
-    query = select(dependencies).where(dependencies.c.input_fields.is_not(None))
-    rows = fetch_among(connection, query, dependencies.c.dependent_id, replayed.values())
-    expected = {row["dependent_id"]: row["source_version"] for row in rows}
-    return versions | {run_id: expected.get(old_id) for run_id, old_id in replayed.items()}
-
-
-def is_other_version(link: Values, returned: int) -> bool:
-    """Return `True` if a link was dispatched for another version of the previous job."""
-    expected = link["source_version"] or link["upstream_version"]
-    return expected not in (returned, RAW_VERSION)
+    rows = fetch_among(connection, _LINKS, dependencies.c.dependent_id, replayed.values())
+    expected = {link.dependent_id: link.source_version for link in _StoredLink.read_all(rows)}
+    for run_id, old_id in replayed.items():
+        versions[run_id] = expected.get(old_id)
+    return versions

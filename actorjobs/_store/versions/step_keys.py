@@ -10,24 +10,22 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
 
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection
 
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.versions.payloads import has_same_arguments, is_partial, normalize_arguments
 from actorjobs._model.journal import GENERATED_KEY, EffectKey, effect_digest
 from actorjobs._model.run import Envelope, Run
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.columns import Values
-from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.dialect import KeyRange
 from actorjobs._store.sql.new_rows import NewRun
-from actorjobs._store.sql.run_rows import RUN_COLUMNS, follow_links, row_to_run
+from actorjobs._store.sql.run_rows import follow_links, row_to_run
+from actorjobs._store.sql.run_types import RunId, RunRow
 from actorjobs._store.versions.keys import fetch_in_ranges, incomparable_error
 from actorjobs.errors import PayloadInvalid, RunStateConflict
 
 MAX_CACHED_STEPS: Final = 32
 _NAMED_DISPATCH: Final = effect_digest(("", None))
-_PARENTS = select(*runs.c["id", "attempt", "replay_of"])
 
 _ContentKey: TypeAlias = tuple[object, tuple[str, str]]
 """The digest or the normalized arguments of a dispatch, and the position of its key."""
@@ -41,10 +39,21 @@ def has_content_key(envelope: Envelope) -> bool:
     return key.owner == envelope.parent and key.number != "" and key.digest != _NAMED_DISPATCH
 
 
+@dataclass(frozen=True)
+class _Parent(RunId):
+    attempt: int
+    replay_of: str | None
+
+    @property
+    def may_have_dispatched(self) -> bool:
+        """Whether an earlier attempt or a replayed run may have performed the run's steps."""
+        return self.attempt != 1 or self.replay_of is not None
+
+
 class _Child(NamedTuple):
     run: Run
     key: EffectKey
-    shared_key: str
+    shared_key: str | None
 
 
 @dataclass(slots=True)
@@ -56,8 +65,8 @@ class _Children:
     newer: Run | None = None
     """A run with a version that this code cannot read."""
 
-    def add(self, row: Values) -> None:
-        child = _Child(row_to_run(row), EffectKey.parse(row["idempotency_key"]), row["deduplication_key"])
+    def add(self, row: RunRow) -> None:
+        child = _Child(row_to_run(row.to_values()), EffectKey.parse(row.idempotency_key), row.deduplication_key)
         for content in filter(None, (child.key.digest, self._normalize(child.run))):
             self.by_content.setdefault((content, child.key.position), child)
         if self.job is not None and child.run.version > self.job.version:
@@ -97,14 +106,19 @@ class StepKeys:
         """
         errors: dict[str, RunStateConflict] = {}
         generated = {index: envelope for index, (envelope, _) in new.items() if has_content_key(envelope)}
-        for index, children in self._load(connection, generated).items() if generated else ():
+        if not generated:
+            return errors
+        for index, children in self._load(connection, generated).items():
             envelope, row = new[index]
             key = EffectKey.parse(envelope.idempotency_key)
             if child := children.find(envelope, key):
                 # The key keeps its owner, so a replay dispatches again, with the same `ctx.idempotency_key`.
                 run_key = str(child.key._replace(owner=key.owner))
                 keys = {"idempotency_key": run_key, "deduplication_key": child.shared_key}
-                new[index] = envelope.model_copy(update=keys), row | keys
+                new[index] = NewRun(
+                    envelope.model_copy(update=keys),
+                    {**row, "idempotency_key": run_key, "deduplication_key": child.shared_key},
+                )
             elif children.newer is not None:
                 errors[envelope.id] = incomparable_error(envelope, children.newer.id, children.newer.version)
         return errors
@@ -117,34 +131,34 @@ class StepKeys:
         found: dict[int, _Children] = {}
         for index, envelope in envelopes.items():
             parent = parents.get(envelope.parent or "")
-            if parent is None or (parent["attempt"] == 1 and parent["replay_of"] is None):
+            if parent is None or not parent.may_have_dispatched:
                 continue
             step = EffectKey.parse(envelope.idempotency_key).step
-            cache_key = parent["id"], parent["attempt"], step, envelope.job, envelope.tenant
+            cache_key = parent.id, parent.attempt, step, envelope.job, envelope.tenant
             children = self._cache.get(cache_key) or loaded.get(cache_key)
             if children is None:
-                children = loaded[cache_key] = _Children(self._context.jobs.definitions.get(envelope.job))
-                for owner in follow_links(parents, parent, "replay_of"):
+                children = _Children(self._context.jobs.definitions.get(envelope.job))
+                loaded[cache_key] = children
+                for owner in follow_links(parents, parent, lambda run: run.replay_of):
                     prefix = EffectKey(owner, step).step_prefix
                     keys = KeyRange(envelope.tenant or "", envelope.job, prefix, f"{prefix}~")
                     missing.append((children, owner, keys))
             found[index] = children
-        fetched = fetch_in_ranges(
-            self._context, connection, "idempotency_key", [item[2] for item in missing], RUN_COLUMNS
-        )
+        ranges = [key_range for _, _, key_range in missing]
+        fetched = fetch_in_ranges(self._context, connection, RunRow, "idempotency_key", ranges)
         for (children, owner, _), rows in zip(missing, fetched, strict=True):
             for row in rows:
-                if row["parent"] == owner:
+                if row.parent == owner:
                     children.add(row)
         if loaded and len(self._cache) >= MAX_CACHED_STEPS:
             self._cache.clear()
         self._cache |= loaded
         return found
 
-    def _fetch_parents(self, connection: Connection, run_ids: set[str]) -> dict[str, Values]:
+    def _fetch_parents(self, connection: Connection, run_ids: set[str]) -> dict[str, _Parent]:
         """Fetch these runs, the runs that they replay, and so on."""
-        parents: dict[str, Values] = {}
-        while rows := self._context.fetch_by_id(connection, _PARENTS, run_ids):
+        parents: dict[str, _Parent] = {}
+        while rows := self._context.fetch_by_id(connection, _Parent, run_ids):
             parents |= rows
-            run_ids = {row["replay_of"] for row in rows.values() if row["replay_of"]}.difference(parents)
+            run_ids = {row.replay_of for row in rows.values() if row.replay_of}.difference(parents)
         return parents

@@ -100,7 +100,7 @@ class Insertion:
     def _without_used_ids(self, indexes: Sequence[int]) -> list[int]:
         by_id: dict[str, int] = {}
         for index in indexes:
-            by_id.setdefault(self._new[index][1]["id"], index)
+            by_id.setdefault(self._new[index].row["id"], index)
         for row in fetch_among(self._connection, select(runs.c.id), runs.c.id, by_id):
             del by_id[row["id"]]
         return list(by_id.values())
