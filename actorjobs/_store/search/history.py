@@ -155,7 +155,7 @@ def _start_entry(at: datetime, number: int, detail: Mapping[str, Any] | None = N
 
 def _end_entry(attempt: _AttemptRow) -> HistoryEntry:
     detail: dict[str, Any] = {"worker": attempt.worker}
-    error = read_error({"error": attempt.error})
+    error = read_error(attempt.error)
     if error:
         detail |= {"error": error["name"], "message": error["message"]}
     state = RunState(attempt.next_state)
