@@ -137,7 +137,7 @@ class Fetcher:
     def __post_init__(self) -> None:
         self._may_have_orphans = False
         self._check_candidates_at = math.inf
-        self.is_deferred = False
+        self.is_postponed = False
         """Whether the last claim left due runs that it will take within a minute."""
         self.task = Background(name=f"fetcher for {self.queue}", work=self._fetch)
         self._log = ErrorLog(
@@ -163,7 +163,7 @@ class Fetcher:
     async def _fetch(self) -> None:
         notifier = self.services.notifier
         while True:
-            self.is_deferred = False
+            self.is_postponed = False
             slots = await self.task.idle(self.load.free_slots)
             owner = self.owner()
             if owner is None:
@@ -175,7 +175,7 @@ class Fetcher:
                 await self.task.idle(partial(notifier.wait, self.queue, CLAIM_RETRY_DELAY, is_drained=False))
                 continue
 
-            self.is_deferred = result.is_deferred
+            self.is_postponed = result.is_postponed
             self.start_runs(result.claims)
             if len(result.claims) < slots:
                 is_drained = result.next_due is None or result.next_due > 0

@@ -130,13 +130,13 @@ class ClaimResult:
             waiting. It is 0 after a successful claim, so that the caller starts those
             runs and claims again.
         has_poison_candidates: Whether a due run was skipped because it was lost twice.
-        is_deferred: Whether due runs were left to be claimed within a minute.
+        is_postponed: Whether due runs were left to be claimed within a minute.
     """
 
     claims: Sequence[Claim]
     next_due: float | None = None
     has_poison_candidates: bool = False
-    is_deferred: bool = False
+    is_postponed: bool = False
 
 
 ClaimDue = Callable[[tuple[ClaimRequest, str]], Awaitable[ClaimResult]]

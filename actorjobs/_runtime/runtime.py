@@ -945,13 +945,13 @@ class Runtime(DispatchMixin, Dispatcher):
         envelope = with_step_key(envelope)
         if tx is None:
             return self.run_sync(lambda: self._accept(envelope))
-        return self._blocking_client.pipeline.accept_in([envelope], tx, run_sync=self.run_sync)[0]
+        return self._blocking_client.pipeline.accept_in_sync([envelope], tx, run_sync=self.run_sync)[0]
 
     def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
         envelopes = with_step_keys(envelopes)
         if tx is None:
             return self.run_sync(lambda: self._accept_many(envelopes))
-        return self._blocking_client.pipeline.accept_in(envelopes, tx, run_sync=self.run_sync)
+        return self._blocking_client.pipeline.accept_in_sync(envelopes, tx, run_sync=self.run_sync)
 
     def _read_sync(self, run_id: str) -> tuple[Run, Sequence[Attempt]]:
         """Return a run and its attempts, from a thread other than the event loop's."""

@@ -108,8 +108,8 @@ class DependencyResolver(Subscriber):
             self._is_checking = False
         if result.has_more:
             self.schedule_check(run_ids, list(batch_ids))
-        elif result.deferred and self._background.is_running:  # During shutdown, leave these to the sweep.
-            self.schedule_check(result.deferred)
+        elif result.check_again and self._background.is_running:  # During shutdown, leave these to the sweep.
+            self.schedule_check(result.check_again)
         return self._publish(result)
 
     async def check_deferred(self) -> None:

@@ -25,7 +25,7 @@ from actorjobs._model.run import CancelReason
 from actorjobs._support import platform
 from actorjobs._support.text import plural
 from actorjobs._tasks import start_task
-from actorjobs._worker.deferred import DeferredSettlements
+from actorjobs._worker.exit_settlements import ExitSettlements
 from actorjobs._worker.maintenance.lease_guard import cancel_work
 from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs._worker.maintenance.task import Maintenance
@@ -47,7 +47,7 @@ class Worker:
     heartbeat: Heartbeat | VirtualHeartbeat
     maintenance: Maintenance
     status: WorkerStatus
-    deferred: DeferredSettlements
+    exit_settlements: ExitSettlements
     record_job: RecordJob
     owns_process: bool
     """Whether the process exists only for this worker, as with `actorjobs worker`."""
@@ -87,7 +87,7 @@ class Worker:
             await self._wait_until_idle(grace, force_stop)
             if any(pool.load.busy for pool in self.pools):  # If no pool is busy, only settlements are pending.
                 if self.owns_process:
-                    self.deferred.collect()
+                    self.exit_settlements.collect()
                 logger.info("Canceling %s still in flight", plural(len(self.executor.running), "run"))
                 cancel_work(self.pools, self.executor, CancelReason.SHUTDOWN)
                 await self._wait_until_idle(CANCEL_GRACE_SECONDS, force_stop)
@@ -102,7 +102,7 @@ class Worker:
                 await self._started.aclose()
 
     async def _end_lease(self) -> None:
-        if not self.deferred.pending:  # Otherwise, other workers would rescue the deferred runs.
+        if not self.exit_settlements.pending:  # Otherwise, other workers would rescue those runs.
             await self.heartbeat.stop()
 
     async def _wait_until_idle(self, seconds: float, force_stop: asyncio.Event) -> None:

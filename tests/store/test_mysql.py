@@ -279,10 +279,10 @@ async def test_transaction_of_synchronous_driver_is_accepted(store: Store, maria
     engine = create_engine(make_url(mariadb_url).set(drivername="mysql+pymysql"))
     with Session(engine) as session:
         [kept] = await asyncio.to_thread(
-            store.dispatches.insert_in, [envelope(idempotency_key="k", payload=SPECIAL_CHARACTERS)], session
+            store.dispatches.insert_in_sync, [envelope(idempotency_key="k", payload=SPECIAL_CHARACTERS)], session
         )
         session.commit()
-        [lost] = store.dispatches.insert_in([envelope()], session)
+        [lost] = store.dispatches.insert_in_sync([envelope()], session)
         session.rollback()
     engine.dispose()
     assert set(await store.runs.states([kept.run_id, lost.run_id])) == {kept.run_id}

@@ -525,8 +525,8 @@ async def test_claim_from_the_cursor_asks_for_a_full_scan(store: Store, monkeypa
     request = ClaimRequest(queue=QUEUE, jobs={JOB: 1}, limit=1, include_next_due=False)
     [full] = await store.attempts.claim_due([request], "worker")
     [from_cursor] = await store.attempts.claim_due([request], "worker")
-    assert (full.next_due, full.is_deferred) == (None, False)
-    assert from_cursor.is_deferred
+    assert (full.next_due, full.is_postponed) == (None, False)
+    assert from_cursor.is_postponed
     assert from_cursor.next_due is not None
 
 

@@ -160,7 +160,7 @@ async def test_locked_file_raises_unavailable_in_callers_transaction(
         with Session(engine) as session, pytest.raises(StoreUnavailable, match="locked"):
             await store.inbox.send_in(Message(id=run_id, recipient=run_id, name="m", value="1"), session)
         with engine.connect() as connection, pytest.raises(StoreUnavailable, match="locked"):
-            store.dispatches.insert_in([envelope()], connection)
+            store.dispatches.insert_in_sync([envelope()], connection)
     engine.dispose()
 
 
@@ -194,9 +194,9 @@ async def test_synchronous_caller_inserts_in_its_own_transaction(store: Store, s
     with Session(engine) as session, engine.connect() as connection:
         first = envelope()
         second = envelope()
-        assert store.dispatches.insert_in([first], session) == [Accepted(run_id=first.id, existing=False)]
+        assert store.dispatches.insert_in_sync([first], session) == [Accepted(run_id=first.id, existing=False)]
         session.rollback()
-        assert store.dispatches.insert_in([second], connection) == [Accepted(run_id=second.id, existing=False)]
+        assert store.dispatches.insert_in_sync([second], connection) == [Accepted(run_id=second.id, existing=False)]
         connection.commit()
     engine.dispose()
     assert [run.id for run in await store.runs.list(EVERYTHING, limit=5, cursor=None)] == [second.id]
@@ -205,7 +205,7 @@ async def test_synchronous_caller_inserts_in_its_own_transaction(store: Store, s
 async def test_synchronous_insert_rejects_async_connection(store: Store) -> None:
     async with store.engine.connect() as connection:
         with pytest.raises(InvalidOption, match="Session or Connection"):
-            store.dispatches.insert_in([envelope()], connection)
+            store.dispatches.insert_in_sync([envelope()], connection)
 
 
 # --- Configuration ---------------------------------------------------------------------------------------------------

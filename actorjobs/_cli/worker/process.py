@@ -273,9 +273,9 @@ class _WorkerProcess:
                 status = await self._drain()
             if self._options.burst:
                 totals.log()
-            if worker is not None and worker.deferred.pending:
+            if worker is not None and worker.exit_settlements.pending:
                 stop_subprocesses()
-                await worker.deferred.write()
+                await worker.exit_settlements.write()
                 _exit_now(status)
             await _exit_if_stuck(status)
             return status

@@ -23,7 +23,7 @@ from actorjobs._model.journal import Entry, StepState, Wait, with_outcome
 from actorjobs._model.run import NIL_ID, is_run_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.graph import Upstream
-from actorjobs._store.dependencies.successors import find_current_holders
+from actorjobs._store.dependencies.successors import follow_successors
 from actorjobs._store.durable.inbox import PENDING, RECEIVED
 from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.schema.bulk import delete_rows, fetch_among, insert_rows, update_by_id
@@ -105,7 +105,7 @@ class WaitGroup:
         in_namespace = runs.c.namespace == context.namespace
         awaited = context.fetch_by_id(self._connection, _AwaitedRun, run_ids, in_namespace)
         replaced_ids = [run.id for run in awaited.values() if run.replayed_as]
-        holders = find_current_holders(context, self._connection, replaced_ids)
+        holders = follow_successors(context, self._connection, replaced_ids)
         holder_ids = [holder.id for holder in holders.values()]
         current = context.fetch_by_id(self._connection, _AwaitedRun, holder_ids, in_namespace)
         for run_id, holder in holders.items():

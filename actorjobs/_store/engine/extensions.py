@@ -58,13 +58,13 @@ class AdmissionPolicy(Protocol):
         lock_timeout: float,
         *,
         in_user_tx: bool,
-        has_conflict: bool,
+        expects_conflict: bool,
     ) -> AdmissionResult:
         """Insert each row, or resolve its envelope to an existing run or an error.
 
         Implementations must also accept envelopes for which `is_needed` returns
         `False`. `in_user_tx` means that the application decides when the transaction ends.
-        `has_conflict` means that inserting these rows has just failed, and would probably fail again.
+        `expects_conflict` means that inserting these rows has just failed, and would probably fail again.
 
         Raises:
             LockTimeout: Another transaction held a lock for longer than `lock_timeout`

@@ -45,7 +45,7 @@ from actorjobs._store.dependencies.graph import (
     find_failed_dependencies,
     upstream_runs,
 )
-from actorjobs._store.dependencies.successors import find_current_holders, restore_dependents, substitute
+from actorjobs._store.dependencies.successors import follow_successors, restore_dependents, substitute
 from actorjobs._store.durable.inbox import adopt_messages
 from actorjobs._store.durable.wakeups import signal_waits
 from actorjobs._store.lifecycle.deferral import IS_DECLARED, build_commit_dependencies, find_overtaking
@@ -179,17 +179,17 @@ class DependencyStore(Repository):
         awaited = _filter_referenced(ended, [run_id for kind, run_id in first if kind == "wait"])
         depended_on = _filter_referenced(ended, [run_id for kind, run_id in first if kind == "dependency"])
         resumed: Sequence[NextAttempt] = ()
-        deferred: Collection[str] = ()
+        check_again: Collection[str] = ()
         if awaited:
             signal = partial(signal_waits, self._context, ended=awaited)
-            resumed, deferred = await self._context.database.write(signal, only="polling")
+            resumed, check_again = await self._context.database.write(signal, only="polling")
 
         def find(connection: Connection) -> Candidates:
             run_ids, dependent_batches = find_affected(connection, depended_on)
             return sorted(run_ids)[:BATCH_SIZE], dependent_batches.union(batch_ids)
 
         result = await self._advance(find) if depended_on or batch_ids else UnblockResult()
-        return replace(result, due=(*result.due, *resumed), deferred=list(deferred))
+        return replace(result, due=(*result.due, *resumed), check_again=list(check_again))
 
     async def sweep(self) -> UnblockResult:
         """Advance all runs and batches that a call to `unblock` has missed."""
@@ -206,10 +206,10 @@ class DependencyStore(Repository):
         return replace(result, due=(*result.due, *woken.due), has_more=result.has_more or woken.has_more)
 
     def _wake_missed(self, connection: Connection) -> UnblockResult:
-        resumed, deferred = signal_waits(self._context, connection)
+        resumed, check_again = signal_waits(self._context, connection)
         recipients = adopt_messages(self._context, connection, None)
         # Require progress, or a run that stays locked would make the sweep spin.
-        has_more_waits = bool(resumed and deferred)
+        has_more_waits = bool(resumed and check_again)
         return UnblockResult(due=(*resumed, *recipients), has_more=has_more_waits or bool(recipients))
 
     def _find_missed(self, connection: Connection) -> Candidates:
@@ -274,7 +274,7 @@ class DependencyStore(Repository):
 
         A failed run leads to its successor, and a blocked run to its chain's current link.
         """
-        holder = find_current_holders(self._context, connection, [run_id]).get(run_id)
+        holder = follow_successors(self._context, connection, [run_id]).get(run_id)
         return find_current_link(connection, run_id if holder is None else holder.id)
 
     @reads
@@ -326,7 +326,7 @@ def _advance_runs(context: StoreContext, connection: Connection, run_ids: list[s
     ready = [run_id for run_id in decisions if run_id not in causes]
     inputs = _merge_payloads(context, connection, ready)
     causes |= dict.fromkeys(inputs.corrupt, Cause(CORRUPT_INPUT_REASON))
-    skipped = inputs.deferred.union(inputs.rejected, inputs.corrupt)
+    skipped = inputs.undecryptable.union(inputs.rejected, inputs.corrupt)
     free = [locked[run_id] for run_id in ready if run_id not in skipped]
     overtaking = find_overtaking(context, connection, free)
     free = [run for run in free if run.id not in overtaking]
@@ -519,7 +519,7 @@ class _Inputs(NamedTuple):
     merged: dict[str, _MergedInput]
     corrupt: set[str]
     """The runs whose payload or input cannot be read."""
-    deferred: set[str]
+    undecryptable: set[str]
     """The runs that need an encryption key that this process lacks."""
     rejected: dict[str, Cause]
     """The runs that cannot take their input."""
@@ -570,7 +570,7 @@ _LINKS = (
 
 def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequence[str]) -> _Inputs:
     """Merge the results of dependencies into the payloads of the runs that take them."""
-    inputs = _Inputs(merged={}, corrupt=set(), deferred=set(), rejected={})
+    inputs = _Inputs(merged={}, corrupt=set(), undecryptable=set(), rejected={})
     if not run_ids:
         return inputs
     owners = {"payload": "dependent_id", "result": "depends_on_id"}
@@ -581,7 +581,7 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
                 "Fix the error recorded on that run, then dispatch the chain again"
             )
         elif link.lacks_key:
-            inputs.deferred.add(link.dependent_id)
+            inputs.undecryptable.add(link.dependent_id)
         elif link.input_fields is not None:
             _merge_payload(context, link, link.input_fields, inputs)
     return inputs

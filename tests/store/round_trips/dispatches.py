@@ -196,7 +196,7 @@ async def dispatch_in_transaction(trial: Trial, **fields: Any) -> None:
     def dispatch() -> Sequence[Accepted]:
         try:
             with engine.begin() as tx, trial.measure():
-                return trial.store.dispatches.insert_in([*build(trial, **fields), *map(after, ids)], tx)
+                return trial.store.dispatches.insert_in_sync([*build(trial, **fields), *map(after, ids)], tx)
         finally:
             engine.dispose()
 

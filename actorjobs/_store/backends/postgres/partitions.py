@@ -182,7 +182,7 @@ RETURNING {CLAIMED_SQL}"""
 # locks. A setting carries the outcome from one to the other, because a key's row that was
 # missing may have been recreated and locked elsewhere since.
 #
-# - `turn` locks the keys as `_LOCK_KEYS` does, unless one of three probes finds other due
+# - `locks` acquires the keys as `_LOCK_KEYS` does, unless one of three probes finds other due
 #   runs in the queue: unpartitioned, in an earlier partition, or in a later one. Each probe
 #   is ordered, or a plan made behind a connection pooler could scan the table. `has_locks`
 #   is always false in the first execution, because `set_config` never returns NULL.
@@ -191,11 +191,11 @@ RETURNING {CLAIMED_SQL}"""
 #   object by limit key. It has no row without the locks.
 # - `due` locks that many runs. The constant limit keeps the estimated cost independent of
 #   the backlog.
-# - `claimed` starts those runs, unless any of them has a job that is not in `:limited`.
+# - `claimed` starts those runs, unless any of them has a job that is not in `:placed_jobs`.
 #
 # If a limit is exhausted, the result is one row that has only `free`.
 _CLAIM_SOLE_PARTITION = f"""
-WITH turn AS MATERIALIZED (
+WITH locks AS MATERIALIZED (
   SELECT CASE WHEN (SELECT CAST(:is_locking AS boolean))
     THEN set_config('actorjobs.has_locks', CASE
       WHEN coalesce(
@@ -224,7 +224,7 @@ capacity AS MATERIALIZED (
   SELECT least(CAST(:most AS int), (
     SELECT min(CAST(value AS int) - (SELECT CAST(coalesce(sum(runs), 0) AS int) FROM running WHERE key = ANY(keys)))
     FROM json_each_text(CAST(CAST(:concurrency AS text) AS json)))) AS free
-  FROM turn WHERE has_locks),
+  FROM locks WHERE has_locks),
 due AS MATERIALIZED (
   SELECT * FROM (
     SELECT id, job FROM actorjobs_runs
@@ -235,7 +235,7 @@ due AS MATERIALIZED (
 claimed AS (
   UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at = {{now}}, claimed_by = :owner,
     attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST.format(id=_ID_TEXT)}
-  WHERE id = ANY (ARRAY(SELECT id FROM due)) AND (SELECT bool_and(job = ANY(:limited)) FROM due)
+  WHERE id = ANY (ARRAY(SELECT id FROM due)) AND (SELECT bool_and(job = ANY(:placed_jobs)) FROM due)
   RETURNING {CLAIMED_SQL})
 SELECT claimed.*, free FROM capacity LEFT JOIN claimed ON true WHERE claimed.id IS NOT NULL OR free <= 0"""
 
@@ -338,7 +338,7 @@ class PostgresPartitionSql(PartitionSql):
             "partition_key": partition.key,
             "keys": list(partition.concurrency),
             "concurrency": orjson.dumps(partition.concurrency).decode(),
-            "limited": partition.jobs,
+            "placed_jobs": partition.jobs,
             "most": limit,
             "since": since,
             "owner": owner,

@@ -17,7 +17,7 @@ logger = logging.getLogger("actorjobs.worker")
 WRITE_TIMEOUT = 5.0
 
 
-class DeferredSettlements:
+class ExitSettlements:
     """The settlements that a worker process writes as its last action.
 
     Stopping actors and flushing telemetry can take seconds, during which another worker
