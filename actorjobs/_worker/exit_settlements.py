@@ -40,9 +40,9 @@ class ExitSettlements:
             if call is None or not _must_wait_for_exit(call):
                 return settle(settlement)
             self.pending.append(settlement)
-            deferred = asyncio.Future[RunState | None]()
-            deferred.set_result(None)
-            return deferred
+            skipped = asyncio.Future[RunState | None]()
+            skipped.set_result(None)
+            return skipped
 
         self._executor.settle = settle_or_defer
 

@@ -45,7 +45,8 @@ from actorjobs._store.dependencies.graph import (
     find_failed_dependencies,
     upstream_runs,
 )
-from actorjobs._store.dependencies.successors import follow_successors, restore_dependents, substitute
+from actorjobs._store.dependencies.reopening import restore_dependents
+from actorjobs._store.dependencies.successors import follow_successors, substitute
 from actorjobs._store.durable.inbox import adopt_messages
 from actorjobs._store.durable.wakeups import signal_waits
 from actorjobs._store.lifecycle.deferral import IS_DECLARED, build_commit_dependencies, find_overtaking
