@@ -2,8 +2,8 @@
 
 Due runs are grouped into partitions (`_jobs/partition_key.py`). All runs in a partition
 have the same priority, fairness key, and limit keys, so checking the first run is
-enough. A run with several limits has a key for each, and starts only if every key has
-capacity.
+enough. Limits with the same key form one `Rule`, as a job's `Rate` and `Concurrency` do
+by default. A run with several keys starts only if all of them have capacity.
 
 A claim is one transaction, `PartitionClaimer.claim` in `claims.py`. It takes these steps,
 each for all partitions together. The names in parentheses are methods of `PartitionSql`
@@ -19,7 +19,8 @@ as `backends/postgres/partitions.py`.
    count. The capacity of a partition is the lowest capacity among its keys.
 4. If only one partition has capacity, its first runs are claimed (`claim_first`).
    Otherwise, `fairness.py` chooses among the first runs of several (`find_first`), and
-   `sql/claim_by_id.py` claims the chosen runs.
+   `sql/claim_by_id.py` claims the chosen runs. Each is subtracted from all of its keys, so
+   partitions that share a key cannot exceed it together.
 5. `claims.py` releases any run whose limits have changed (`undo_claim`). `versions.py`
    decides whose limits apply during a deploy.
 6. `keys.py` writes the new state of rate limits and circuit breakers (`save_keys`), and the

@@ -171,6 +171,7 @@ def _select_snapshot(syntax: SqlSyntax) -> str:
         f"SELECT 'partition_key', name, {key_text}, 0, NULL FROM partitions{index} WHERE found <> ''"
         for index in range(len(syntax.is_waiting))
     ]
+    # The `working` rows must count the same runs as each backend's `_COUNT_RUNNING`.
     return f"""{" UNION ALL ".join(partitions)}
 UNION ALL SELECT 'working', partition_key, '', count(*), max(claimed_at) FROM actorjobs_runs
   WHERE claimed_by IN (SELECT id FROM actorjobs_workers WHERE namespace = :ns) AND state = 'running'

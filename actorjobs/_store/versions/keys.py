@@ -55,8 +55,8 @@ def fetch_in_ranges(
 ) -> list[list[R]]:
     """Return the runs of each range in ID order.
 
-    With `latest`, the snapshot of a caller's transaction is ignored, which takes gap
-    locks on MySQL.
+    With `latest`, MariaDB and MySQL ignore the snapshot of a caller's transaction, which
+    takes gap locks. PostgreSQL keeps the snapshot.
     """
     if not wanted:
         return []
