@@ -16,7 +16,7 @@ from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.bulk import Change, fetch_among, update_rows
 from actorjobs._store.schema.tables import attempts, runs
 from actorjobs._store.schema.typed_row import TypedRow
-from actorjobs._store.sql.corruption import read_json_column, sanitize_row
+from actorjobs._store.sql.corruption import read_json, read_sanitized
 
 MAX_LOGGED_ATTEMPTS: Final = 20
 
@@ -48,15 +48,14 @@ def fetch_logs(context: StoreContext, connection: Connection, run_id: str) -> li
         .limit(MAX_LOGGED_ATTEMPTS)
     )
     lines: list[LogLine] = []
-    for stored in reversed(context.fetch_all(connection, query)):
-        values, _ = sanitize_row(attempts, stored)
-        lines += _read_lines(_LoggedAttempt.read(values))
+    for attempt in reversed(read_sanitized(_LoggedAttempt, attempts, context.fetch_all(connection, query))):
+        lines += _read_lines(attempt)
     return lines
 
 
 def _read_lines(attempt: _LoggedAttempt) -> list[LogLine]:
     """Return the lines of an attempt, or one line that explains why they cannot be read."""
-    stored: Any = read_json_column({"log": attempt.log}, "log", list, [])
+    stored: Any = read_json(attempt.log, list)
     try:
         return [
             LogLine(

@@ -119,7 +119,7 @@ class DataLocation:
 
 
 @dataclass(frozen=True)
-class _RunRow(TypedRow):
+class _ScannedRun(TypedRow):
     """The columns that a search reads from a run, besides the searched columns."""
 
     id: str
@@ -145,7 +145,7 @@ class _Record:
     id: int | str
     tenant: object
     texts: Texts
-    run: _RunRow | None
+    run: _ScannedRun | None
 
     def to_location(self, columns: Iterable[str], source: str | None = None) -> DataLocation:
         found_in = tuple(dict.fromkeys(columns))
@@ -212,7 +212,7 @@ class Search:
         if candidates:
             self.similar[key] = record.to_location(candidates)
 
-    def _trace_source(self, run: _RunRow, payload: str | None, *, in_payload: bool) -> str | None:
+    def _trace_source(self, run: _ScannedRun, payload: str | None, *, in_payload: bool) -> str | None:
         """Record whether the run belongs to the subject.
 
         Returns:
@@ -294,7 +294,7 @@ class PrivacyStore(Repository):
         table = key.table
         names = [key.name, *searched]
         if kind == "run":
-            names += _RunRow.field_names()
+            names += _ScannedRun.field_names()
         columns = [table.c[name] for name in dict.fromkeys(names)]
         query = select(*columns).where(table.c.namespace == self._context.namespace, *conditions)
         query = query.order_by(key).limit(PAGE_SIZE)
@@ -306,19 +306,19 @@ class PrivacyStore(Repository):
 
         details: Mapping[str, Texts] = {}
         if kind == "run" and rows:
-            details = self._read_run_details(connection, _RunRow.read_all(rows))
+            details = self._read_run_details(connection, _ScannedRun.read_all(rows))
 
         records: list[_Record] = []
         for values in rows:
             texts = list(self._extract_texts(values, searched))
             run = None
             if kind == "run":
-                run = _RunRow.read(values)
+                run = _ScannedRun.read(values)
                 texts += details.get(run.id, ())
             records.append(_Record(kind=kind, id=values[key.name], tenant=_get_tenant(values), texts=texts, run=run))
         return records
 
-    def _read_run_details(self, connection: Connection, rows: Sequence[_RunRow]) -> Mapping[str, Texts]:
+    def _read_run_details(self, connection: Connection, rows: Sequence[_ScannedRun]) -> Mapping[str, Texts]:
         """Return the texts in the tables that belong to these runs, by run ID."""
         texts = defaultdict[str, list[tuple[str, str]]](list)
         run_ids = [run.id for run in rows]

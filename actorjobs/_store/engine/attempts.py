@@ -215,6 +215,8 @@ class Attempts:
             if not selected:
                 continue
             queued_ids = hook.apply(connection, selected)
+            if not queued_ids:
+                continue
             for run_id, attempt, owner in first:
                 if run_id in queued_ids:
                     states[run_id, attempt, owner] = RunState.QUEUED
@@ -339,6 +341,7 @@ class Attempts:
             .limit(limit)
         )
         rows = await self._context.database.read(lambda connection: connection.execute(query).mappings().all())
+        # SQLite allows a value of any type in the column.
         ownerless_ids = [run.id for run in _Claimant.read_all(rows) if not isinstance(run.claimed_by, str)]
         if ownerless_ids:
             # No fence can match a corrupt row without an owner. Assign a placeholder

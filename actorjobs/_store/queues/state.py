@@ -314,7 +314,7 @@ class QueueStore(Repository):
 
         def build_info(name: str) -> QueueInfo:
             counts = waiting.get(name, _Counts())
-            settings = _row_to_queue(declared.get(name, {"name": name}))
+            settings = _row_to_queue(declared[name]) if name in declared else QueueInfo(name=name)
             return replace(
                 settings,
                 waiting=counts.total,
@@ -364,16 +364,25 @@ def _read_poll(rows: Sequence[PollRow], now: datetime) -> tuple[PollResult, Part
     return result, snapshot
 
 
-def _row_to_queue(row: Values) -> QueueInfo:
+@dataclass(frozen=True)
+class _QueueRow(TypedRow):
+    name: str
+    is_paused: bool
+    concurrency: int | None
+    reason: str | None
+
+
+def _row_to_queue(values: Values) -> QueueInfo:
     """Convert a row to queue settings, without run counts."""
-    row, corruption = sanitize_row(queues, row)
-    concurrency = row.get("concurrency")
+    values, corruption = sanitize_row(queues, values)
+    row = _QueueRow.read(values)
+    concurrency = row.concurrency
     if concurrency is not None and not 0 < concurrency <= MAX_CONCURRENCY:
         concurrency = None
         corruption = [*corruption, f"concurrency must be between 1 and {MAX_CONCURRENCY}"]
     return QueueInfo(
-        name=row["name"],
-        is_paused=bool(row.get("is_paused", False)),
+        name=row.name,
+        is_paused=bool(row.is_paused),
         concurrency=concurrency,
-        reason="; ".join(corruption) or row.get("reason"),
+        reason="; ".join(corruption) or row.reason,
     )

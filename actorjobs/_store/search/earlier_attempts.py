@@ -17,7 +17,7 @@ from actorjobs._store.schema.columns import among, epoch_micros
 from actorjobs._store.schema.tables import attempts, events, runs
 from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.search.history import fetch_manual_retries
-from actorjobs._store.sql.corruption import sanitize_row
+from actorjobs._store.sql.corruption import read_sanitized
 
 
 @dataclass(frozen=True)
@@ -106,7 +106,7 @@ class EarlierAttempts(Repository):
         """Return the attempt before each claim."""
         run_ids = [claim.run_id for claim in claims]
         stored = connection.execute(_PREVIOUS, {"ids": run_ids}).mappings()
-        rows = _PreviousRow.read_all(sanitize_row(attempts, values)[0] for values in stored)
+        rows = read_sanitized(_PreviousRow, attempts, stored)
         by_attempt = {(row.run_id, row.number): row for row in rows}
 
         def find(claim: Claim) -> PreviousAttempt | None:

@@ -18,7 +18,7 @@ from actorjobs._store.schema.bulk import fetch_among
 from actorjobs._store.schema.columns import Values
 from actorjobs._store.schema.tables import attempts, events
 from actorjobs._store.schema.typed_row import TypedRow
-from actorjobs._store.sql.corruption import read_json_column, sanitize_row
+from actorjobs._store.sql.corruption import read_json, read_sanitized
 from actorjobs._store.sql.run_rows import read_error
 
 RESCHEDULING_EVENTS = ("rescheduled", "reopened", "replaced")
@@ -75,8 +75,8 @@ def build_history(run: Run, attempt_rows: Sequence[Values], event_rows: Sequence
 
     Entries with the same time are ordered by attempt number, then by kind.
     """
-    finished = _AttemptRow.read_all(sanitize_row(attempts, values)[0] for values in attempt_rows)
-    recorded = _EventRow.read_all(sanitize_row(events, values)[0] for values in event_rows)
+    finished = read_sanitized(_AttemptRow, attempts, attempt_rows)
+    recorded = read_sanitized(_EventRow, events, event_rows)
 
     ranked = [(_Rank.ACCEPTED, _accepted_entry(run, finished, recorded))]
     for attempt in finished:
@@ -101,9 +101,8 @@ def _sort_key(ranked: tuple[_Rank, HistoryEntry]) -> tuple[datetime, int, _Rank]
 def fetch_manual_retries(connection: Connection, run_ids: Collection[str]) -> Mapping[str, Sequence[HistoryEntry]]:
     """Return the `reopened` entries of each run in time order, by run ID."""
     entries: dict[str, list[HistoryEntry]] = defaultdict(list)
-    for stored in fetch_among(connection, _MANUAL_RETRIES, events.c.run_id, run_ids):
-        values, _ = sanitize_row(events, stored)
-        row = _EventRow.read(values)
+    stored = fetch_among(connection, _MANUAL_RETRIES, events.c.run_id, run_ids)
+    for row in read_sanitized(_EventRow, events, stored):
         entries[row.run_id].append(_event_entry(row))
     return entries
 
@@ -169,4 +168,4 @@ def _event_entry(row: _EventRow) -> HistoryEntry:
 
 def _parse_detail(text: str | None) -> dict[str, Any]:
     """Parse the detail of an event. The result is empty if the detail is missing or corrupt."""
-    return read_json_column({"detail": text}, "detail", dict, []) or {}
+    return read_json(text, dict) or {}

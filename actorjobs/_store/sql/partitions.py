@@ -116,6 +116,7 @@ class PartitionSql(ABC):
         self._clock = clock
         self._binds_time = binds_time
         self._now_sql = ":now" if binds_time else syntax.now
+        self._prepared: dict[str, TextClause] = {}
         self.by_id = ClaimById(syntax)
 
     def common_parameters(self, namespace: str, request: ClaimRequest) -> Values:
@@ -132,7 +133,9 @@ class PartitionSql(ABC):
         return {"now": self._clock.now()} if self._binds_time else {}
 
     def _prepare(self, sql: str) -> TextClause:
-        return statement(self._syntax, sql.format(now=self._now_sql))
+        if sql not in self._prepared:
+            self._prepared[sql] = statement(self._syntax, sql.format(now=self._now_sql))
+        return self._prepared[sql]
 
     def _fetch(self, connection: Connection, sql: str, values: Values) -> list[Any]:
         return list(connection.execute(self._prepare(sql), values))
