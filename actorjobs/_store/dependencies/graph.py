@@ -249,7 +249,7 @@ def find_current_link(connection: Connection, run_id: str) -> str:
     depth = MAX_DEPTH
     while depth == MAX_DEPTH and run_id not in seen:
         seen.add(run_id)
-        link = connection.execute(_EARLIER_LINKS, {"run_id": run_id}).first()
+        link: Any = connection.execute(_EARLIER_LINKS, {"run_id": run_id}).first()
         if link is None:
             break
         run_id, depth = link
