@@ -22,6 +22,7 @@ from actorjobs._store.sql.run_types import RunId, RunRow, select_runs
 
 COMPLETE_ROWS = {RunRow: runs, StepRow: steps, WaitRow: waits, MessageRow: messages}
 EXCEPTIONS = {
+    "_GroupCount.error_group",  # Each execution adds a condition on the column.
     "_ScheduledRun.batch_id",  # Each execution adds a condition on the column.
     "_BlockedLink.upstream_version",  # The base class also serves an outer join.
 }
