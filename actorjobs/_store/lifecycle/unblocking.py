@@ -196,7 +196,7 @@ class DependencyStore(Repository):
         """Advance all runs and batches that a call to `unblock` has missed."""
         parameters = {"namespace": self._context.namespace}
         pending = await self._context.database.write(
-            lambda connection: set(connection.scalars(_ANY_PENDING, parameters)), only="one statement"
+            lambda connection: {kind for (kind,) in connection.execute(_ANY_PENDING, parameters)}, only="one statement"
         )
         if not pending:
             return UnblockResult()
