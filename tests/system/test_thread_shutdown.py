@@ -15,10 +15,10 @@ APP = """
 import asyncio, contextlib, os, signal, threading
 import actorjobs as aj
 from actorjobs._cli.worker import process
-from actorjobs._worker import deferred
+from actorjobs._worker import exit_settlements
 
 process.FORCE_STOP_TIMEOUT = 100
-deferred.WRITE_TIMEOUT = 100
+exit_settlements.WRITE_TIMEOUT = 100
 runs = []
 
 def in_thread(ctx: aj.JobContext) -> None:
@@ -51,9 +51,9 @@ runtime = aj.Runtime(jobs=[stuck], context=context, grace=0)
 HUNG_APP = """
 import threading
 import actorjobs as aj
-from actorjobs._worker import deferred
+from actorjobs._worker import exit_settlements
 
-deferred.WRITE_TIMEOUT = 100
+exit_settlements.WRITE_TIMEOUT = 100
 
 @aj.job("test:stuck", limits=aj.Concurrency(1))
 def stuck() -> None:
