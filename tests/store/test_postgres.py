@@ -437,7 +437,7 @@ async def test_plans_made_on_empty_tables_use_indexes(store: Store, admin: Async
     await store.batches.seal(batch)
     [ended] = (await store.dependencies.unblock((later,), (batch,))).ended
     assert (await store.dependencies.unblock((ended,), ())).due
-    statements |= {sql for sql, _ in database._direct._compiled.values()}
+    statements |= {compiled.sql for compiled in database._direct._compiled.values()}
     async with AsyncEngine(database._engine).connect() as connection:
         driver = (await connection.get_raw_connection()).driver_connection
         await driver.execute("SET plan_cache_mode = force_generic_plan")
