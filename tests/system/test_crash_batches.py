@@ -49,6 +49,8 @@ async def check_batch(runtime: aj.Runtime, batch_id: str) -> Iterable[str]:
     if info.state != "succeeded" or info.done != info.total:
         return [f"{info}"]
     finished_at = max([run.finished_at for run in members if run.finished_at is not None], default=info.created_at)
+    # An inner batch has one chain, of which the callback sees only the last link.
+    expected = len(members) if info.parent is None else 1
     errors: list[str] = []
     for kind, count in (("then", 1), ("finally", int(info.parent is None)), ("catch", 0)):
         callbacks = await runtime.runs.list(batch=f"{kind}:{batch_id}")
@@ -62,9 +64,9 @@ async def check_batch(runtime: aj.Runtime, batch_id: str) -> Iterable[str]:
             ]
             if run.state != "succeeded" or len(succeeded) != 1:
                 errors.append(f"{kind} of {info} is {run.state} after {run.attempt} attempts")
-            elif run.available_at < finished_at or run.result != len(members):
+            elif run.available_at < finished_at or run.result != expected:
                 errors.append(
-                    f"{kind} of {info} saw {run.result} of {len(members)} runs, {run.available_at - finished_at} late"
+                    f"{kind} of {info} saw {run.result} of {expected} runs, {run.available_at - finished_at} late"
                 )
     return errors
 
