@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import compress
@@ -86,7 +86,7 @@ def _loaded_column(name: str) -> ColumnElement[Any]:
     return steps.c[name]
 
 
-_get_entry_fields: Callable[[Values], Any] = itemgetter(*Entry._fields)
+_get_entry_fields: Any = itemgetter(*Entry._fields)
 
 
 class _StoredEntry(NamedTuple):
