@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import compress
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from sqlalchemy import ColumnElement, Connection, bindparam, case, exists, func, insert, literal_column, select, update
 from sqlalchemy.exc import IntegrityError
@@ -86,7 +86,7 @@ def _loaded_column(name: str) -> ColumnElement[Any]:
     return steps.c[name]
 
 
-_get_entry_fields: Any = itemgetter(*Entry._fields)
+_get_entry_fields = cast("Callable[[Values], Any]", itemgetter(*Entry._fields))
 
 
 class _StoredEntry(NamedTuple):
