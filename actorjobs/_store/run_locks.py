@@ -14,7 +14,8 @@ from actorjobs._store.sql.corruption import read_sanitized
 from actorjobs._store.sql.run_types import LockedRun
 
 _RUNS = LockedRun.select(runs).where(runs.c.namespace == bindparam("namespace"), among(runs.c.id)).order_by(runs.c.id)
-_LOCK = {skip_locked: _RUNS.with_for_update(skip_locked=skip_locked) for skip_locked in (True, False)}
+_BY_PRIMARY_KEY = force_index(_RUNS, runs, "PRIMARY")
+_LOCK = {skip_locked: _BY_PRIMARY_KEY.with_for_update(skip_locked=skip_locked) for skip_locked in (True, False)}
 
 
 def lock_runs(
@@ -24,8 +25,7 @@ def lock_runs(
     if not run_ids:
         return {}, set()
     parameters = {"namespace": context.namespace, "ids": sorted(run_ids)}
-    query = force_index(_LOCK[skip_locked], runs, "PRIMARY")
-    rows = connection.execute(query, parameters).mappings()
+    rows = connection.execute(_LOCK[skip_locked], parameters).mappings()
     locked = {run.id: run for run in read_sanitized(LockedRun, runs, rows)}
     if not skip_locked or len(locked) == len(run_ids):
         return locked, set()
