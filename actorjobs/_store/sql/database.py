@@ -52,6 +52,9 @@ TransactionHint: TypeAlias = Literal["text", "one statement", "one write", "poll
 - `"polling"`: a search for work, which usually changes nothing.
 - `"migration"`: may build indexes, so it is exempt from any timeout on whole transactions.
 
+With the first two, the connection may be a stand-in that skips SQLAlchemy. It supports only
+`execute` and `fetch_many`, and the result of a `text()` statement is a plain list of rows.
+
 Only a lookup or a transaction without a hint may report that an earlier write has
 succeeded, because only these wait for a synchronous standby when they change nothing.
 """

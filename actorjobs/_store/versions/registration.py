@@ -25,6 +25,7 @@ from actorjobs._store.schema.tables import (
     steps,
 )
 from actorjobs._store.schema.typed_row import TypedRow
+from actorjobs._store.sql.batch_types import BatchCallbacks
 from actorjobs._store.sql.run_rows import parse_envelope
 from actorjobs._store.sql.run_types import RunId
 from actorjobs._store.versions.results import LinkVersions
@@ -56,14 +57,6 @@ class _BlockedLink(LinkVersions):
 class _StoredSchedule(TypedRow):
     name: str
     envelope: str
-
-
-@dataclass(frozen=True)
-class _StoredCallbacks(TypedRow):
-    id: str
-    then_calls: str | None
-    catch_calls: str | None
-    finally_calls: str | None
 
 
 _upstream = runs.alias("upstream")
@@ -171,9 +164,9 @@ class JobStore(Repository):
         for schedule in _StoredSchedule.read_all(rows):
             lists.append((f"schedule {schedule.name}", f"[{schedule.envelope}]"))
         is_unfinished = batches.c.namespace == context.namespace, IS_UNFINISHED_BATCH
-        rows = context.fetch_all(connection, _StoredCallbacks.select(batches).where(*is_unfinished))
-        for batch in _StoredCallbacks.read_all(rows):
-            for calls in (batch.then_calls, batch.catch_calls, batch.finally_calls):
+        rows = context.fetch_all(connection, BatchCallbacks.select(batches).where(*is_unfinished))
+        for batch in BatchCallbacks.read_all(rows):
+            for calls in batch.calls.values():
                 if calls:
                     lists.append((f"batch {batch.id}", calls))
         envelopes: list[tuple[str, Envelope]] = []
