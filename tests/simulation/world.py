@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import traceback
 from contextlib import suppress
+from unittest.mock import patch
 
 import actorjobs as aj
+from actorjobs._engine.outcome import postponed
 from tests.simulation.clients import Clients
 from tests.simulation.cluster import Cluster
 from tests.simulation.databases import Database, read_parts
@@ -81,16 +83,23 @@ class World:
                 service.is_slow = True
             case ["recover"]:
                 service.recover()
+            case "advance", seconds if seconds > RETENTION:
+                await self._outlast_retention(seconds)
             case "advance", seconds:
                 await cluster.clock.advance(seconds)
-                for request in self._ledger.requests.values() if seconds > RETENTION else ():
-                    if request.kind == "expiring" and not request.calls:  # It is too late to retry the expired run.
-                        request.withdrawn.add("request")
             case verb, *arguments:
                 [actor] = (actor for actor in (self._clients, self._operator, cluster) if hasattr(actor, verb))
                 await getattr(actor, verb)(*arguments)
                 await cluster.clock.settle()
         await cluster.supervise()
+
+    async def _outlast_retention(self, seconds: float) -> None:
+        # An old release postpones a run once a minute, and days of that would look like a livelock.
+        with patch.object(postponed, "__defaults__", (HEALING_SECONDS,)):
+            await self._cluster.clock.advance(seconds)
+        for request in self._ledger.requests.values():
+            if request.kind == "expiring" and not request.calls:  # It is too late to retry the expired run.
+                request.withdrawn.add("request")
 
     async def _heal(self) -> list[aj.types.Run]:
         """End all faults, approve all orders, and follow the advice for each dead letter."""
