@@ -45,7 +45,7 @@ class Node:
         self.port = free_port()
         self.data = servers.directory / str(self.port)
         self.url = f"mysql://jobs@127.0.0.1:{self.port}/jobs"
-        self._options = ["--no-defaults", f"--datadir={self.data}"]
+        self._options = ["--no-defaults", f"--datadir={self.data}", f"--tmpdir={servers.directory}"]
         self._options += ["--secure-file-priv=NULL", "--mysqlx=OFF"] if mysql else ["--innodb-log-file-size=8M"]
 
     async def create(self, *options: str) -> None:

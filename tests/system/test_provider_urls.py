@@ -62,7 +62,7 @@ def mariadb_tls(authority: Authority) -> Iterator[str]:
         command = [
             *(executable, "--no-defaults", "--user=root", "--skip-grant-tables", "--innodb-log-file-size=4M"),
             *(f"--datadir={directory}", f"--socket={directory}/socket", f"--port={port}", "--bind-address=127.0.0.1"),
-            *(f"--ssl-cert={pair.certificate}", f"--ssl-key={pair.key}"),
+            *(f"--tmpdir={directory}", f"--ssl-cert={pair.certificate}", f"--ssl-key={pair.key}"),
         ]
         log = Path(directory, "log")
         with log.open("w") as output, subprocess.Popen(command, stderr=output) as server:
