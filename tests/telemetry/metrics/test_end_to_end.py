@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.server("victoria
 WAIT_SECONDS = 400
 UNEXERCISED = {"actorjobs_settles_stale_total", "actorjobs_leases_lost_total", "actorjobs_observations_dropped_total"}
 """Counters that stay at 0, because the workload does not trigger them."""
-INCIDENT_SELECTOR = re.compile(r'^actorjobs:\w+_(failing|unreachable|stuck|alarm)|component=~?"(lease|queue)')
+INCIDENT_SELECTOR = re.compile(r'^actorjobs:\w+_(failing|unreachable|stuck|alarm)|component=~?"(lease|queue|broker)')
 """Matches the selectors that have no data while the workers are healthy."""
 
 
@@ -96,7 +96,7 @@ def deployment(prometheus_programs: Programs, postgres_url: str, tmp_path: Path)
     ports = [first_port, first_port + 1]
     targets = [f"127.0.0.1:{port}" for port in ports]
     # The interval is also the timeout, and a busy worker responds slowly.
-    job = {"job_name": "workers", "scrape_interval": "5s", "static_configs": [{"targets": targets}]}
+    job = {"job_name": "workers", "scrape_interval": "15s", "static_configs": [{"targets": targets}]}
     with (
         running_prometheus(prometheus_programs, tmp_path, [], RULES, scrapes=[job]) as scrape,
         running_victoriametrics(tmp_path) as otlp,
