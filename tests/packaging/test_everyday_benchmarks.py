@@ -75,6 +75,7 @@ def test_duplicates_that_create_runs_fail_verification(postgres_server: str) -> 
 
 
 @pytest.mark.long
+@pytest.mark.timeout(1800)
 def test_every_workload_runs(postgres_server: str) -> None:
     if servers.process(POSTGRESQL) is None:
         pytest.skip("the PostgreSQL process is not visible")

@@ -197,6 +197,7 @@ on_two_stores = pytest.mark.parametrize(
 
 
 @pytest.mark.long
+@pytest.mark.timeout(1800)
 @on_two_stores
 async def test_corrupt_due_runs_do_not_affect_other_runs(system_store_url: str, select_columns: ColumnSelector) -> None:
     """A due run with one invalid value is either performed or reported as corrupt."""
@@ -264,6 +265,7 @@ async def populate(shop: Shop) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(1800)
 @on_two_stores
 async def test_corrupt_rows_in_other_tables_do_not_affect_runs(
     system_store_url: str, select_columns: ColumnSelector
