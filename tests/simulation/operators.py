@@ -96,6 +96,8 @@ class Operator:
     def _record(self, verb: str, run: aj.types.Run) -> None:
         ledger, owner = self._ledger, self.request_of(run)
         job = run.job + run.meta.get("tick", "")
+        if run.job == "piece":  # Retrying one piece of a fan-out leaves the others canceled.
+            job += run.id
         is_owed = run.state == "running" or (run.state != "succeeded" and not run.replayed_as)
         is_reachable = run.state != "running" or all(host.is_healthy for host in self._cluster.hosts)
         if verb in ("cancel", "delete", "erase") and is_reachable:

@@ -69,6 +69,7 @@ REGRESSIONS = {
         "recover; advance 40; retry 2"
     ),
     "encrypted key": "enable encryption; dispatch subscription 1; advance 120; release add_field; rollout; resend 1",
+    "one retried piece": "dispatch fan_out 1; bulk cancel piece; retry 1 1",
     "long rollback": "release make_durable; rollout; dispatch promoted 1; rollback; rollout; advance 691200",
 }
 """The shrunk scenarios of faults that random search has found."""
