@@ -94,4 +94,5 @@ def check_dependents(envelopes: Sequence[Envelope], jobs: Mapping[str, Definitio
 
 
 def measure_delay(envelope: Envelope, now: datetime) -> float:
+    """Return the seconds until a run is due, which are negative if its `run_at` has passed."""
     return envelope.delay or ((envelope.run_at or now) - now).total_seconds()

@@ -763,14 +763,6 @@ def has_exclusive_key(envelope: Envelope) -> bool:
     return envelope.idempotency_key is not None or envelope.unique is not None
 
 
-def seconds_until_due(envelope: Envelope, now: datetime) -> float:
-    """Return the time that a run dispatched now waits for its `delay` and `run_at`."""
-    delay = envelope.delay or 0.0
-    if envelope.run_at is None:
-        return delay
-    return max(delay, (envelope.run_at - now).total_seconds())
-
-
 def callback_batch_id(kind: str, batch_id: str) -> str:
     """Return the `Run.batch` of a batch's `then`, `catch`, or `finally` callbacks."""
     return f"{kind}:{batch_id}"

@@ -12,8 +12,9 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
+from actorjobs._jobs.envelope_validation import measure_delay
 from actorjobs._model.merging import COMMIT
-from actorjobs._model.run import Accepted, Deferred, Envelope, seconds_until_due
+from actorjobs._model.run import Accepted, Deferred, Envelope
 from actorjobs._store.sql.database import build_topic
 
 MAX_CHECKS = 20
@@ -62,7 +63,7 @@ def build_relay_requests(dispatches: Iterable[tuple[Envelope, Accepted]], now: d
             dependencies[envelope.after[0].id] = envelope.queue
         elif isinstance(result, Deferred):
             dependencies[COMMIT] = envelope.queue
-        elif seconds_until_due(envelope, now) == 0:
+        elif measure_delay(envelope, now) <= 0:
             due.setdefault(envelope.queue, []).append(result.run_id)
     checks = [RelayRequest(queue, 0, run_id) for run_id, queue in dependencies.items() if run_id not in run_ids]
     return [RelayRequest(queue, len(ids), ids[0]) for queue, ids in due.items()] + checks[:MAX_CHECKS]
