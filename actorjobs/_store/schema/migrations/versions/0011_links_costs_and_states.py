@@ -16,13 +16,17 @@ _RUNS = "actorjobs_runs"
 _SCHEDULES = "actorjobs_schedules"
 _IDENTITY = sa.table("actorjobs_identity", sa.column("oldest_compatible", sa.String))
 
-# A dependency is deleted once its dependent is unblocked, so earlier links cannot be found.
-# MySQL lets an UPDATE read its own table only through a derived table, which DISTINCT materializes.
+# A dependency is deleted once its dependent is unblocked. After that, only `input_from` names the earlier link.
+# MySQL lets an UPDATE read its own table only through a derived table, which UNION materializes.
 _MARK_LINKS = """UPDATE actorjobs_runs SET is_intermediate = true WHERE id IN (SELECT id FROM (
-  SELECT DISTINCT link.id FROM actorjobs_dependencies d
+  SELECT link.id FROM actorjobs_dependencies d
   JOIN actorjobs_runs link ON link.id = d.depends_on_id
   JOIN actorjobs_runs dependent ON dependent.id = d.dependent_id
-  WHERE d.input_fields IS NOT NULL AND dependent.batch = link.batch) links)"""
+  WHERE d.input_fields IS NOT NULL AND dependent.batch = link.batch
+  UNION
+  SELECT link.id FROM actorjobs_runs dependent
+  JOIN actorjobs_runs link ON link.id = dependent.input_from
+  WHERE dependent.batch = link.batch) links)"""
 
 
 def upgrade(op: Operations) -> None:
