@@ -188,7 +188,10 @@ class Limits:
         limit_names = {*DYNAMIC, *(limit_name(entry.key) for entry in await self._store.limits.usage(limit=10_000))}
         limit_names.update(map(limit_name, await self._store.limits.overrides()))
         if name not in limit_names:
-            raise InvalidOption(f"Unknown limit {name!r}.{did_you_mean(name, limit_names)}")
+            raise InvalidOption(
+                f"Unknown limit {name!r}.{did_you_mean(name, limit_names)} If no active worker declares it, "
+                "use a runtime that has its job, or pass --app on the command line."
+            )
         await self._store.limits.set(key, change, reason, resume=action in ("resume", "clear"))
         # The value of a declared key comes from a payload, so keep it out of the audit
         # log.
