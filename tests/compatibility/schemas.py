@@ -1,4 +1,4 @@
-"""Compare the schema that migrations produce with the schema that `tables.py` declares."""
+"""Run the migrations, and compare the schema that they produce with the schema that `tables.py` declares."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.schema import CreateIndex, CreateTable
 
+import actorjobs as aj
+from actorjobs._runtime.internals import get_store
 from actorjobs._store.schema.tables import ORDER_COLUMNS, VERSION_TABLE
 from tests.store.databases import admin_engine, create_database, drop_database
 
@@ -20,6 +22,14 @@ MYSQL_COLUMNS = {
     "actorjobs_runs_ended": ("namespace", "batch", "retention", "state", "finished_at"),
 }
 """The partial indexes that have more columns on MySQL, which has no partial indexes."""
+
+
+async def migrate_again(runtime: aj.Runtime, *, from_revision: str) -> None:
+    """Downgrade the runtime's store to a revision, and upgrade it with the rows that it has now."""
+    store = get_store(runtime)
+    while await store.schema_version() != from_revision:
+        await store.downgrade()
+    await store.migrate()
 
 
 async def build_schema(server: str, create: Callable[[sa.Connection], object]) -> set[str]:

@@ -9,7 +9,7 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._jobs.dispatch import batch as batch_module
-from actorjobs._runtime.internals import get_store
+from tests.compatibility.schemas import migrate_again
 from tests.conftest import MakeRuntime
 from tests.features.test_batches import ended
 from tests.support.waiting import TIMEOUT_SECONDS
@@ -126,13 +126,31 @@ async def test_migration_marks_the_links_of_waiting_chains(every_url: str) -> No
             await batch.dispatch(aj.chain(download.step(1), load.step(), load.step()))
             plain = await batch.dispatch(download, 5)
             await batch.dispatch(load.options(after=plain), 6)
-        store = get_store(runtime)
-        while await store.schema_version() != "0010":
-            await store.downgrade()
-        await store.migrate()
+        await migrate_again(runtime, from_revision="0010")
     async with runtime:
         await ended(runtime, batch)
         assert await list_results(batch) == [100, 5, 60]
+
+
+@pytest.mark.slow
+async def test_migration_marks_the_finished_links_of_an_open_batch(every_url: str, clock: aj.VirtualClock) -> None:
+    reported: list[int] = []
+
+    @aj.job("chains:report")
+    async def report(ctx: aj.JobContext) -> None:
+        assert ctx.batch is not None
+        reported.extend([run.result async for run in ctx.batch.runs("succeeded")])
+
+    runtime = aj.Runtime(jobs=[download, load, report], store=every_url, clock=clock)
+    async with runtime:
+        async with runtime.batch("import", then=report) as batch:
+            await batch.dispatch(aj.chain(download.step(1), load.step()))
+            await batch.dispatch(aj.chain(download.options(delay=60).step(2), load.step()))
+        await clock.advance(1)
+        await migrate_again(runtime, from_revision="0010")
+    async with runtime:
+        await clock.advance(61)
+    assert sorted(reported) == [10, 20]
 
 
 @pytest.mark.slow

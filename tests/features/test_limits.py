@@ -6,7 +6,6 @@ import asyncio
 import math
 from collections import Counter
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
@@ -228,15 +227,13 @@ async def test_backlog_without_limits_is_not_checked_for_limited_runs(make_runti
     assert requests == [request]
 
 
-async def test_unknown_limit_says_how_to_load_its_declaration(tmp_path: Path) -> None:
-    store = f"sqlite:///{tmp_path}/runs.db"
-
+async def test_unknown_limit_says_how_to_load_its_declaration(make_runtime: MakeRuntime) -> None:
     @aj.job("sync", limits=[aj.Concurrency(3, key="crm")])
     async def sync() -> None: ...
 
-    async with aj.Runtime(store=store, jobs=[]).client() as operator:
+    async with make_runtime().client() as operator:
         with pytest.raises(aj.InvalidOption, match=r"Unknown limit 'crm'\..*a runtime that has its job"):
             await operator.limits.pause("crm")
-    async with aj.Runtime(store=store, jobs=[sync]).client() as operator:
+    async with make_runtime(sync).client() as operator:
         await operator.limits.pause("crm")
         assert [usage.key for usage in await operator.limits.list() if usage.is_set] == ["crm"]
