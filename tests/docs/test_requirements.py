@@ -13,6 +13,7 @@ TIERS = {"a.py::test_both": {"default", "server"}, "a.py::test_default": {"defau
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(400)  # This collects the whole suite.
 def test_every_requirement_cites_a_test_of_its_tier() -> None:
     subprocess.run([sys.executable, "-m", "tests.docs.requirements"], cwd=ROOT, check=True)
 
