@@ -17,6 +17,7 @@ from pamqp.commands import Basic
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq import Topology, cleanup, confirms, connect_first, depth, parse_broker_url, policies
 from actorjobs._brokers.rabbitmq.cleanup import scan_rejected
+from actorjobs._brokers.rabbitmq.notifications import parse_notification
 from tests.brokers.external.support import Broker, echo, open_broker, wait_until_recorded
 from tests.brokers.pools import notifier_of, wait
 from tests.support.ports import free_port
@@ -92,8 +93,11 @@ async def test_restricted_queue_is_drained(
         await wait_until_recorded(worker, 10)
         await broker.wait_for_depth(broker.work, 0)
         await broker.wait_for_depth(broker.rejected, 1)
-    await broker.wait_for_depth(broker.rejected, 1)
-    assert (await broker.take(broker.rejected)).body == b"real"
+    # Shutdown leaves a notification, which a TTL may already have dead-lettered.
+    messages = [await broker.take(broker.rejected)]
+    while await broker.depth(broker.rejected):
+        messages.append(await broker.take(broker.rejected))
+    assert [message.body for message in messages if parse_notification("", message) is None] == [b"real"]
 
 
 async def test_full_queue_without_a_shortfall_recovers(
