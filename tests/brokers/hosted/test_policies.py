@@ -93,10 +93,10 @@ async def test_restricted_queue_is_drained(
         await wait_until_recorded(worker, 10)
         await broker.wait_for_depth(broker.work, 0)
         await broker.wait_for_depth(broker.rejected, 1)
-    # Shutdown leaves a notification, which a TTL may already have dead-lettered.
-    messages = [await broker.take(broker.rejected)]
-    while await broker.depth(broker.rejected):
-        messages.append(await broker.take(broker.rejected))
+    # Shutdown leaves one notification in the work queue, and a TTL dead-letters it.
+    expired = 1 if definition == TTL else 0
+    await broker.wait_for_depth(broker.rejected, 1 + expired)
+    messages = [await broker.take(broker.rejected) for _ in range(1 + expired)]
     assert [message.body for message in messages if parse_notification("", message) is None] == [b"real"]
 
 
