@@ -24,7 +24,6 @@ jobs:
       - uses: actions/checkout@v7.0.1
         with:
           persist-credentials: false
-          fetch-depth: 0 # The upgrade test runs the previous release.
       - name: Install the Python versions that Debian does not provide
         run: pip install uv && uv python install 3.12 3.13
         env:

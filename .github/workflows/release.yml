@@ -23,7 +23,6 @@ jobs:
       - uses: actions/checkout@v7.0.1
         with:
           persist-credentials: false
-          fetch-depth: 0 # The upgrade test runs the previous release.
       - uses: actions/setup-python@v7.0.0
         with:
           python-version: |

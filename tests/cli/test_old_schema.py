@@ -10,6 +10,7 @@ from sqlalchemy import NullPool, create_engine
 
 from actorjobs._store.sql.migrate import REVISIONS, current_version, upgrade
 from tests.cli.conftest import Cli
+from tests.compatibility.next_release import add_next_migration
 from tests.store.databases import create_unreleased_file
 
 
@@ -27,11 +28,12 @@ def read_version(url: str) -> str | None:
 
 
 @pytest.mark.slow_variants
-@pytest.mark.parametrize("version", [None, *REVISIONS[:-1]])
+@pytest.mark.parametrize("version", [None, *REVISIONS])
 def test_diagnostic_commands_do_not_migrate(
     cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str | None
 ) -> None:
     url = create_database(version, tmp_path)
+    add_next_migration(tmp_path, monkeypatch)
     monkeypatch.setenv("ACTORJOBS_STORE_URL", url)
     status, output, _ = cli("doctor", "--json")
     settings, store = json.loads(output)["findings"]
@@ -61,7 +63,7 @@ def test_unreleased_schema_is_rejected_and_left_unchanged(
     before = path.read_bytes()
     status, output, errors = cli(*command.split())
     assert status == 1
-    assert "version 0009, which is from an unreleased build" in output + errors
+    assert "version 0011, which is from an unreleased build" in output + errors
     assert path.read_bytes() == before
 
 

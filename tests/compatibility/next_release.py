@@ -5,8 +5,11 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import pytest
+
 import actorjobs
 from actorjobs._store.schema.tables import HEAD
+from actorjobs._store.sql.migrate import MIGRATIONS, REVISIONS
 
 NEXT = f"{int(HEAD) + 1:04d}"
 MIGRATION = f'''"""Add a region to runs."""
@@ -25,6 +28,8 @@ def upgrade(op):
 
 def downgrade(op):
     op.drop_table("actorjobs_regions")
+    if op.get_context().dialect.name == "sqlite":  # The servers drop an index with its column.
+        op.drop_index("actorjobs_runs_region")
     op.drop_column("actorjobs_runs", "region")
 '''
 DECLARATIONS = 'Column("region", ShortText(32)), Index("actorjobs_runs_region", "region"),'
@@ -47,3 +52,14 @@ def build_next_release(directory: Path) -> Path:
         assert source.count(old) == 1, f"Expected {old!r} once in {name}. Update EDITS."
         (package / name).write_text(source.replace(old, new.format(old=old)), encoding="utf-8")
     return directory
+
+
+def add_next_migration(directory: Path, patch: pytest.MonkeyPatch) -> None:
+    """Make this process require the next release's schema."""
+    migrations = shutil.copytree(MIGRATIONS, directory / "migrations")
+    (migrations / "versions" / f"{NEXT}_region.py").write_text(MIGRATION, encoding="utf-8")
+    patch.setattr("actorjobs._store.sql.migrate.MIGRATIONS", migrations)
+    patch.setattr("actorjobs._cli.deploy.db.HEAD", NEXT)
+    for module in ("actorjobs._cli.schema_check", "actorjobs._store.sql.migrate"):
+        patch.setattr(f"{module}.HEAD", NEXT)
+        patch.setattr(f"{module}.REVISIONS", (*REVISIONS, NEXT))

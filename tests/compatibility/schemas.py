@@ -8,8 +8,6 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.schema import CreateIndex, CreateTable
 
-import actorjobs as aj
-from actorjobs._runtime.internals import get_store
 from actorjobs._store.schema.tables import ORDER_COLUMNS, VERSION_TABLE
 from tests.store.databases import admin_engine, create_database, drop_database
 
@@ -22,14 +20,6 @@ MYSQL_COLUMNS = {
     "actorjobs_runs_ended": ("namespace", "batch", "retention", "state", "finished_at"),
 }
 """The partial indexes that have more columns on MySQL, which has no partial indexes."""
-
-
-async def migrate_again(runtime: aj.Runtime, *, from_revision: str) -> None:
-    """Downgrade the runtime's store to a revision, and upgrade it with the rows that it has now."""
-    store = get_store(runtime)
-    while await store.schema_version() != from_revision:
-        await store.downgrade()
-    await store.migrate()
 
 
 async def build_schema(server: str, create: Callable[[sa.Connection], object]) -> set[str]:

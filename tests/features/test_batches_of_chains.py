@@ -9,7 +9,6 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._jobs.dispatch import batch as batch_module
-from tests.compatibility.schemas import migrate_again
 from tests.conftest import MakeRuntime
 from tests.features.test_batches import ended
 from tests.support.waiting import TIMEOUT_SECONDS
@@ -116,41 +115,6 @@ async def test_links_keep_their_own_and_default_tags(make_runtime: MakeRuntime) 
             await batch.dispatch(aj.chain(download.step(1), load.options(tags=tags).step(), load.step()))
         expected = [("shop",), tags, ("shop",)]
         assert sorted([run.tags async for run in batch.runs()]) == sorted(expected)
-
-
-@pytest.mark.slow
-async def test_migration_marks_the_links_of_waiting_chains(every_url: str) -> None:
-    runtime = aj.Runtime(jobs=[download, load], store=every_url)
-    async with runtime.client():
-        async with runtime.batch("import") as batch:
-            await batch.dispatch(aj.chain(download.step(1), load.step(), load.step()))
-            plain = await batch.dispatch(download, 5)
-            await batch.dispatch(load.options(after=plain), 6)
-        await migrate_again(runtime, from_revision="0010")
-    async with runtime:
-        await ended(runtime, batch)
-        assert await list_results(batch) == [100, 5, 60]
-
-
-@pytest.mark.slow
-async def test_migration_marks_the_finished_links_of_an_open_batch(every_url: str, clock: aj.VirtualClock) -> None:
-    reported: list[int] = []
-
-    @aj.job("chains:report")
-    async def report(ctx: aj.JobContext) -> None:
-        assert ctx.batch is not None
-        reported.extend([run.result async for run in ctx.batch.runs("succeeded")])
-
-    runtime = aj.Runtime(jobs=[download, load, report], store=every_url, clock=clock)
-    async with runtime:
-        async with runtime.batch("import", then=report) as batch:
-            await batch.dispatch(aj.chain(download.step(1), load.step()))
-            await batch.dispatch(aj.chain(download.options(delay=60).step(2), load.step()))
-        await clock.advance(1)
-        await migrate_again(runtime, from_revision="0010")
-    async with runtime:
-        await clock.advance(61)
-    assert sorted(reported) == [10, 20]
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ IN_BOTH = (
     "actorjobs/py.typed",
     "actorjobs/web/templates/base.html",
     "actorjobs/web/static/app.css",
-    "actorjobs/_store/schema/migrations/versions/0010_core.py",
+    "actorjobs/_store/schema/migrations/versions/20270102_initial.py",
     "actorjobs/integrations/django/management/commands/actorjobs.py",
 )
 ENVIRONMENT = {

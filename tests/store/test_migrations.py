@@ -1,4 +1,4 @@
-"""Migrations do not interfere with each other, and leave an unsupported schema alone."""
+"""Migrations can be reverted, do not interfere with each other, and leave an unsupported schema alone."""
 
 from __future__ import annotations
 
@@ -15,11 +15,20 @@ from sqlalchemy import create_engine, event, text
 
 import actorjobs as aj
 from actorjobs._store.schema.tables import HEAD
-from actorjobs._store.sql.migrate import current_version, upgrade
+from actorjobs._store.sql.migrate import REVISIONS, current_version, upgrade
 from actorjobs._store.store import open_store
 from actorjobs._support.clock import SystemClock
+from tests.compatibility.next_release import NEXT, add_next_migration
 from tests.compatibility.schemas import describe_schema
-from tests.store.databases import Stores, create_database, drop_database, migrated_file
+from tests.store.conformance.support import accepted, envelope
+from tests.store.databases import (
+    UNRELEASED_SCHEMA_ERROR,
+    Stores,
+    create_database,
+    create_unreleased_schema,
+    drop_database,
+    migrated_file,
+)
 from tests.support.waiting import TIMEOUT_SECONDS
 
 
@@ -87,24 +96,40 @@ def test_migration_does_not_disturb_a_migration_of_the_application(tmp_path: Pat
         assert op.get_context() is own
 
 
-@pytest.mark.slow_variants
-@pytest.mark.parametrize("version", ["0001", "0009"])
-async def test_unreleased_schema_is_rejected_and_left_unchanged(
-    empty_urls: list[str], stores: Stores, version: str
+@pytest.mark.core
+async def test_upgrade_can_be_reverted(
+    empty_urls: list[str], stores: Stores, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = empty_urls[0]
     store = await stores.made(url)
+    await store.migrate()
+    await accepted(await stores.opened(url), envelope())
+    with monkeypatch.context() as next_release:
+        add_next_migration(tmp_path, next_release)
+        await store.migrate()
+        assert await store.schema_version() == NEXT
+        await accepted(await stores.opened(url), envelope())
+        await store.downgrade()
+    assert await store.schema_version() == HEAD
+    await accepted(await stores.opened(url), envelope())
+    async with store.engine.connect() as connection:
+        assert await connection.scalar(text("SELECT count(*) FROM actorjobs_runs")) == 3
+    with pytest.raises(aj.InvalidOption, match=f"no schema before {REVISIONS[0]}"):
+        await store.downgrade()
+
+
+async def test_unreleased_schema_is_rejected_and_left_unchanged(empty_urls: list[str], stores: Stores) -> None:
+    url = empty_urls[0]
+    store = await stores.made(url)
     async with store.engine.begin() as connection:
-        await connection.run_sync(upgrade, "0010")
-        await connection.execute(text("ALTER TABLE actorjobs_runs DROP COLUMN superseded_attempt"))
-        await connection.execute(text(f"UPDATE actorjobs_schema SET version_num = '{version}'"))
+        await connection.run_sync(create_unreleased_schema)
         before = await connection.run_sync(lambda connection: set(describe_schema(connection)))
 
     for attempt in (store.check_schema, store.migrate, aj.Runtime(store=url).open):
-        with pytest.raises(aj.errors.SchemaOutdated, match=rf"0010 or later.* version {version}.* an empty database"):
+        with pytest.raises(aj.errors.SchemaOutdated, match=UNRELEASED_SCHEMA_ERROR):
             await attempt()
 
-    assert await store.schema_version() == version
+    assert await store.schema_version() == "0011"
     async with store.engine.connect() as connection:
         assert await connection.run_sync(lambda connection: set(describe_schema(connection))) == before
-        assert await connection.scalar(text("SELECT oldest_compatible FROM actorjobs_identity")) == "0010"
+        assert await connection.scalar(text("SELECT oldest_compatible FROM actorjobs_identity")) == "0011"

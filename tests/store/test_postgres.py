@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import re
-import shutil
 import socket
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -27,15 +25,14 @@ from actorjobs._store.backends.postgres.dialect import PostgresDialect
 from actorjobs._store.limits.overrides import load_overrides
 from actorjobs._store.retention import _Cohort, _is_deletable
 from actorjobs._store.schema.columns import EPOCH
-from actorjobs._store.schema.tables import HEAD, runs
-from actorjobs._store.sql import migrate, pooled, scan_cursor
+from actorjobs._store.schema.tables import runs
+from actorjobs._store.sql import pooled, scan_cursor
 from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import (
     InvalidOption,
     StoreUnavailable,
 )
-from tests.compatibility.next_release import NEXT
 from tests.store.conformance.support import (
     EVERYTHING,
     JOB,
@@ -52,8 +49,6 @@ from tests.store.databases import (
     SECRET,
     Stores,
     admin_engine,
-    create_database,
-    drop_database,
     is_unavailable,
     kill_connections,
 )
@@ -263,50 +258,6 @@ async def test_text_transaction_rejects_other_statements(store: Store) -> None:
     with pytest.raises(TypeError, match="got Select"):
         await store._database.write(lambda connection: connection.execute(runs.select()), only="text")
     assert await store._database.write(partial(load_overrides, namespace="default"), only="text") == {}
-
-
-# --- Schema ----------------------------------------------------------------------------------------------------------
-
-
-@pytest.fixture
-async def empty_url(postgres_server: str) -> AsyncGenerator[str]:
-    """Yield the URL of a database without tables."""
-    url = await create_database(postgres_server, is_migrated=False)
-    yield url
-    await drop_database(postgres_server, url)
-
-
-NEXT_MIGRATION = f"""
-revision, down_revision = "{NEXT}", "{HEAD}"
-
-def upgrade(op):
-    op.execute("CREATE TABLE actorjobs_next (id INTEGER)")
-
-def downgrade(op):
-    op.execute("DROP TABLE actorjobs_next")
-"""
-
-
-async def test_upgrade_can_be_reverted(
-    stores: Stores, empty_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    shutil.copytree(migrate.MIGRATIONS, tmp_path / "next")
-    (tmp_path / "next" / "versions" / f"{NEXT}_next.py").write_text(NEXT_MIGRATION)
-    store = await stores.made(empty_url)
-    with monkeypatch.context() as next_release:
-        next_release.setattr(migrate, "MIGRATIONS", tmp_path / "next")
-        next_release.setattr(migrate, "REVISIONS", (*migrate.REVISIONS, NEXT))
-        next_release.setattr(migrate, "HEAD", NEXT)
-        await store.migrate()
-        assert await store.schema_version() == NEXT
-        await accepted(await stores.opened(empty_url), envelope())
-        await store.downgrade()
-    assert await store.schema_version() == HEAD
-    await accepted(await stores.opened(empty_url), envelope())
-    for _ in migrate.REVISIONS[1:]:
-        await store.downgrade()
-    with pytest.raises(InvalidOption, match="no schema before 0010"):
-        await store.downgrade()
 
 
 # --- Other transactions ----------------------------------------------------------------------------------------------

@@ -45,7 +45,7 @@ from actorjobs._store.schema.columns import (
     Uuid,
 )
 
-HEAD = "0011"
+HEAD = "20270102"
 """The schema version that this release requires."""
 
 VERSION_TABLE = "actorjobs_schema"

@@ -1,10 +1,9 @@
-"""Finish the runs that the real code of the previous schema has left on a database server."""
+"""Upgrade a database server that has a backlog, and finish its runs with workers of both releases."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-import subprocess
 import sys
 from asyncio.subprocess import Process
 from collections.abc import AsyncGenerator
@@ -19,16 +18,15 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 import actorjobs as aj
 from actorjobs._store.schema.tables import HEAD
+from tests.compatibility.next_release import NEXT, build_next_release
 from tests.compatibility.releases import upgrade_app
 from tests.compatibility.releases.upgrade_app import CALLS_PER_ROUND, ENTRIES_PER_ROUND
 from tests.store.databases import admin_engine, create_database, drop_database
 from tests.support.waiting import TIMEOUT_SECONDS, becomes
 
 ROOT = Path(__file__).parents[3]
-OLD_COMMIT = "5ee7ec5b"
-OLD = "0010"
-"""The schema version of `OLD_COMMIT`, which identifies its processes."""
-NEW = HEAD
+OLD = HEAD
+NEW = NEXT
 APP = upgrade_app.__name__
 WORKER = ("actorjobs", "worker", f"{APP}:runtime")
 
@@ -42,13 +40,13 @@ class Deployment:
 
     url: str
     engine: AsyncEngine
-    old_path: Path
+    new_path: Path
     stack: AsyncExitStack
 
     async def start(self, version: str, *command: str) -> Process:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", *command),
-            cwd=self.old_path if version == OLD else ROOT,
+            cwd=self.new_path if version == NEW else ROOT,
             env=os.environ | {"ACTORJOBS_STORE_URL": self.url, "PYTHONPATH": str(ROOT)},
         )
         self.stack.push_async_callback(process.wait)
@@ -78,14 +76,12 @@ async def stop(*processes: Process) -> None:
 
 @pytest.fixture
 async def deployment(any_server: str, tmp_path: Path) -> AsyncGenerator[Deployment]:
-    export = f"git archive {OLD_COMMIT} actorjobs | tar -x -C '{tmp_path}'"
-    await asyncio.to_thread(subprocess.run, export, shell=True, cwd=ROOT, check=True)
     async with AsyncExitStack() as stack:
         url = await create_database(any_server, is_migrated=False)
         stack.push_async_callback(drop_database, any_server, url)
         engine = admin_engine(url)
         stack.push_async_callback(engine.dispose)
-        yield Deployment(url, engine, tmp_path, stack)
+        yield Deployment(url, engine, build_next_release(tmp_path), stack)
 
 
 async def test_upgrade_loses_and_repeats_nothing(deployment: Deployment) -> None:
@@ -97,10 +93,12 @@ async def test_upgrade_loses_and_repeats_nothing(deployment: Deployment) -> None
     await stop(old_worker, old_producer)
 
     await deployment.upgrade_schema(NEW)
-    assert await (await deployment.start(OLD, *WORKER)).wait() != 0
+    old_worker = await deployment.start(OLD, *WORKER)
     await deployment.start(NEW, *WORKER)
     new_producer = await deployment.start(NEW, APP)
+    await deployment.wait_for_calls(producer=NEW, worker=OLD)
     await deployment.wait_for_calls(producer=NEW, worker=NEW)
+    await stop(old_worker)
 
     async with aj.Runtime(store=deployment.url, jobs=[upgrade_app.workflow]).client() as client:
         [suspended] = await client.runs.list(tag="suspended")

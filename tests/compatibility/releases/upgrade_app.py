@@ -1,4 +1,4 @@
-"""An application that runs unchanged on the previous schema's code and on this release.
+"""An application that runs unchanged on this release and on the next.
 
 As a script, it dispatches rounds of work until it receives SIGTERM.
 """

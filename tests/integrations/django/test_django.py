@@ -15,7 +15,7 @@ import django
 import pytest
 
 import actorjobs as aj
-from tests.store.databases import create_database, create_unreleased_file, drop_database
+from tests.store.databases import UNRELEASED_SCHEMA_ERROR, create_database, create_unreleased_file, drop_database
 
 HERE = __package__
 ROOT = Path(__file__).parents[3]
@@ -134,7 +134,7 @@ def test_migrate_rejects_an_unreleased_schema_and_leaves_it_unchanged(tmp_path: 
     path = tmp_path / "django.db"
     url = create_unreleased_file(path)
     before = path.read_bytes()
-    with pytest.raises(AssertionError, match=r"SchemaOutdated: .*0010 or later.* version 0009.* an empty database"):
+    with pytest.raises(AssertionError, match=f"SchemaOutdated: .*{UNRELEASED_SCHEMA_ERROR}"):
         manage(url, "migrate")
     assert path.read_bytes() == before
 

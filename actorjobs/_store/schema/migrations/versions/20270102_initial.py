@@ -12,7 +12,7 @@ from alembic.operations import Operations
 from sqlalchemy.schema import CreateIndex, CreateTable
 from sqlalchemy.types import TypeEngine, UserDefinedType
 
-revision = "0010"
+revision = "20270102"
 down_revision = None
 branch_labels = None
 depends_on = None
@@ -341,7 +341,8 @@ def _define_tables(types: _Types) -> dict[str, list[sa.Column[Any]]]:
             sa.Column("attempt_timeout", sa.Double),
             sa.Column("expires_in", sa.Double),
             sa.Column("canceled_with", types.uuid),
-            sa.Column("superseded_attempt", sa.Integer),
+            sa.Column("is_intermediate", sa.Boolean),
+            sa.Column("costs", types.string(120)),
         ],
         "actorjobs_schedules": [
             sa.Column("namespace", types.string(64), primary_key=True),
@@ -358,6 +359,7 @@ def _define_tables(types: _Types) -> dict[str, list[sa.Column[Any]]]:
             sa.Column("last_run", types.uuid),
             sa.Column("missed", sa.Integer, nullable=False, server_default="0"),
             sa.Column("last_error", types.text),
+            sa.Column("state", types.string(16), nullable=False, server_default="active"),
         ],
         "actorjobs_sessions": [
             sa.Column("digest", types.string(64), primary_key=True),
