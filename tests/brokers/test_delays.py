@@ -96,3 +96,15 @@ def test_each_queue_is_a_quorum_queue() -> None:
     assert {resource.arguments["x-queue-type"] for resource in resources if isinstance(resource, BrokerQueue)} == {
         "quorum"
     }
+
+
+@pytest.mark.parametrize("units", [1, 2, 9, 1 << (LEVELS - 1), MAX_UNITS])
+def test_notification_waits_in_one_queue_per_set_bit(units: int) -> None:
+    ladder = Ladder("work")
+    assert ladder.send(units, "work") == (["aj.v2:test:q.work"], units * 100)
+
+
+def test_route_starts_at_the_highest_set_bit_or_skips_the_ladder() -> None:
+    topology = Topology("shop")
+    assert topology.route("work", 9) == ("aj.v2:shop:delay.03.800ms", "0." * 16 + "1.0.0.1.work")
+    assert topology.route("work", 0) == ("", "aj.v2:shop:q.work")

@@ -1,9 +1,13 @@
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
-from actorjobs._brokers.rabbitmq import parse_broker_url
-from actorjobs.errors import InvalidOption
+from actorjobs._brokers.rabbitmq import BrokerUrl, parse_broker_url
+from actorjobs._support.url_source import UrlSource
+from actorjobs.errors import BrokerUnavailable, InvalidOption
+from tests.support.waiting import TIMEOUT_SECONDS
 
 CANARY = "secret-canary"
 
@@ -55,3 +59,55 @@ def test_rejects_invalid_url_without_leaking_the_password(text: str, message: st
     with pytest.raises(InvalidOption, match=message) as caught:
         parse_broker_url(text)
     assert CANARY not in str(caught.value)
+
+
+@pytest.mark.parametrize("port", [1, 65535])
+def test_accepts_the_whole_range_of_ports(port: int) -> None:
+    assert parse_broker_url(f"amqp://h:{port}").hosts == (("h", port),)
+
+
+@pytest.mark.parametrize("text", ["amqp://h:65536", "amqps://h?heartbeat=", "amqps://h?no_verify_ssl="])
+def test_rejects_a_port_out_of_range_and_blank_options(text: str) -> None:
+    with pytest.raises(InvalidOption):
+        parse_broker_url(text)
+
+
+def test_scheme_is_case_insensitive_and_the_login_is_percent_encoded() -> None:
+    url = parse_broker_url("AMQPS://a%2Fb:c:d@h?no_verify_ssl=1")
+    assert (url.user, url.password) == ("a/b", "c:d")
+    assert url.url("h", 1) == "amqps://a%2Fb:c%3Ad@h:1/%2F?no_verify_ssl=1&heartbeat=10"
+    assert str(url) == "amqps://a%2Fb:***@h:5671/%2F"
+
+
+def test_empty_password_is_not_replaced_with_the_default() -> None:
+    assert parse_broker_url("amqp://u:@h").password == ""
+    assert parse_broker_url("amqp://u@h").password == "guest"
+
+
+def test_lists_the_tls_files_that_are_missing(tmp_path: Path) -> None:
+    url = parse_broker_url(f"amqps://h?capath={tmp_path}&certfile=/no/cert&keyfile=/no/key&no_verify_ssl=0")
+    assert url.missing_files == ["certfile=/no/cert", "keyfile=/no/key"]
+
+
+def renewable(renewed: str) -> BrokerUrl:
+    source = UrlSource("broker", lambda: renewed, "the broker= function")
+    return parse_broker_url(source.set_loaded("amqps://old:old@a,b/v?certfile=/old&no_verify_ssl=0"))
+
+
+async def test_renewal_may_change_the_login_the_files_and_the_order_of_hosts() -> None:
+    url = await renewable("amqps://new:secret@b,a/v?certfile=/new&no_verify_ssl=0").renew(TIMEOUT_SECONDS)
+    assert (url.user, url.password, url.options["certfile"]) == ("new", "secret", "/new")
+
+
+@pytest.mark.parametrize(
+    ("renewed", "part"),
+    [
+        ("amqp://a:5671,b:5671/v", "scheme and options"),
+        ("amqps://a,c/v?certfile=/old&no_verify_ssl=0", "hosts"),
+        ("amqps://a,b/w?certfile=/old&no_verify_ssl=0", "virtual host"),
+        ("amqps://a,b/v?certfile=/old&no_verify_ssl=1", "options"),
+    ],
+)
+async def test_renewal_cannot_change_the_target(renewed: str, part: str) -> None:
+    with pytest.raises(BrokerUnavailable, match=rf"differs in its {part}\."):
+        await renewable(renewed).renew(TIMEOUT_SECONDS)
