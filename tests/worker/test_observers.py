@@ -7,6 +7,7 @@ import re
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -17,7 +18,9 @@ import actorjobs as aj
 from actorjobs._engine import observers as observers_module
 from actorjobs._engine.observers import Observers
 from actorjobs._jobs.middleware import Observer
+from actorjobs._model.run import Accepted, ErrorInfo, Outcome
 from tests.conftest import MakeRuntime
+from tests.store.conformance.support import JOB, QUEUE, ending, envelope, row_to_claim
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
 
@@ -287,3 +290,75 @@ async def test_observations_include_the_batch(make_runtime: MakeRuntime) -> None
             await batch.dispatch(member)
         await until(lambda: len(seen) == 3)
     assert {item.event: item.batch for item in seen} == dict.fromkeys(("accepted", "started", "succeeded"), batch.id)
+
+
+async def test_dispatches_are_observed_by_their_effect_unless_they_are_in_a_transaction() -> None:
+    seen: list[aj.types.Observation] = []
+    results = [
+        Accepted(run_id="a", existing=False),
+        Accepted(run_id="b", existing=True),
+        Accepted(run_id="c", existing=True, replaced=True),
+    ]
+    async with open_observers(seen.append) as observers:
+        for in_tx in (True, False):
+            observers.accepted([(envelope(tenant="acme"), result) for result in results], in_tx=in_tx)
+    assert [(item.event, item.run_id, item.tenant) for item in seen] == [
+        ("accepted", "a", "acme"),
+        ("existing", "b", "acme"),
+        ("replaced", "c", "acme"),
+    ]
+
+
+async def test_attempts_are_observed_with_their_run_state_and_redacted_error(clock: aj.VirtualClock) -> None:
+    seen: list[aj.types.Observation] = []
+    claim = row_to_claim("a", tenant="acme", batch="import", attempt=2)
+    error = ErrorInfo(name="ValueError", message="Rejected password=" + "hunter2")
+    observers = Observers([seen.append], clock)
+    observers.started(claim)
+    observers.settled(ending(claim, Outcome.FAILED, error=error, seconds=1.5), aj.RunState.RETRYING)
+    observers.settled(ending(claim), None)
+    await observers.close()
+    stale = aj.types.Observation(
+        event="stale", at=clock.now(), run_id="a", job=JOB, queue=QUEUE, tenant="acme", batch="import", attempt=2
+    )
+    failed = replace(stale, event="failed", state=aj.RunState.RETRYING, seconds=1.5)
+    assert seen == [
+        replace(stale, event="started", state=aj.RunState.RUNNING),
+        replace(failed, error="ValueError", error_message="Rejected password=••••••"),
+        stale,
+    ]
+
+
+async def test_observer_does_not_inherit_the_tenant_of_an_event() -> None:
+    tenants: list[str | None] = []
+    with aj.tenant("acme"):
+        async with open_observers(lambda _observation: tenants.append(aj.current_tenant())) as observers:
+            publish(observers, "one")
+    assert tenants == [None]
+
+
+async def test_async_observer_gets_one_observation_at_a_time_inside_the_framework_hooks(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def observe(observation: aj.types.Observation) -> None:
+        await asyncio.sleep(0)
+        calls.append(observation.event)
+
+    def hook() -> asyncio.Lock:
+        calls.append("hook")
+        return asyncio.Lock()
+
+    calls: list[str] = []
+    monkeypatch.setattr("actorjobs._support.framework_hooks.around_calls", [hook])
+    monkeypatch.setattr(observers_module, "SLOW_OBSERVER_SECONDS", 3600)
+    async with open_observers(observe) as observers:
+        publish(observers, "one", "two")
+    assert (calls, caplog.messages) == (["hook", "one", "hook", "two"], [])
+
+
+async def test_full_queue_drops_its_oldest_observation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(observers_module, "MAX_PENDING", 2)
+    recorder = Recorder()
+    async with open_observers(recorder, Recorder()) as observers:
+        publish(observers, "one", "two", "three")
+    assert (recorder.events, observers.dropped) == (["two", "three"], 2)
