@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
 import actorjobs as aj
+from actorjobs._model.lease import LockState
 from actorjobs._store.engine.workers import MAX_LEADERS
+from actorjobs._store.reports import WorkerInfo
 from actorjobs._store.store import Store
 from actorjobs._worker.recovery.detector import FailureDetector, has_silent_workers
 from actorjobs._worker.recovery.lease import Lease
@@ -97,3 +101,94 @@ async def test_lock_file_of_a_dead_worker_stays_until_its_process_exits(
     lock.close()
     await detector.check()
     assert not lock.path.exists()
+
+
+async def test_silence_counts_only_while_the_heartbeats_of_the_observer_succeed(
+    detector: FailureDetector, lease: Lease, store: Store, clock: aj.VirtualClock
+) -> None:
+    await store.workers.register(worker("peer", lease=3))
+    await detector.check()
+    await clock.advance(60)
+    await detector.check()
+    await lease.renew(store)
+    for seconds, expected in ((2.75, False), (0.25, True)):
+        await clock.advance(seconds)
+        await detector.check()
+        assert await is_dead(store, "peer") is expected
+
+
+async def test_each_heartbeat_restarts_the_silence_when_it_is_first_seen(
+    detector: FailureDetector, store: Store, clock: aj.VirtualClock
+) -> None:
+    await store.workers.register(worker("peer", lease=3))
+    await detector.check()
+    await clock.advance(1)
+    await store.workers.heartbeat("peer")
+    for seconds, expected in ((2, False), (2.75, False), (0.25, True)):
+        await clock.advance(seconds)
+        await detector.check()
+        assert await is_dead(store, "peer") is expected
+
+
+async def test_slow_query_does_not_count_as_silence(
+    detector: FailureDetector, store: Store, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def list_slowly(*args: Any, **options: Any) -> Sequence[WorkerInfo]:
+        workers = await list_workers(*args, **options)
+        await clock.advance(3)
+        return workers
+
+    list_workers = store.workers.list
+    await store.workers.register(worker("peer", lease=3))
+    with monkeypatch.context() as patch:
+        patch.setattr(store.workers, "list", list_slowly)
+        await detector.check()
+        await detector.check()
+    assert not await is_dead(store, "peer")
+
+
+async def test_open_session_or_held_lock_keeps_a_silent_worker_alive(
+    detector: FailureDetector, store: Store, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def session_ages(workers: Sequence[WorkerInfo]) -> dict[str, float]:
+        assert {info.id for info in workers} == {"connected", "gone"}
+        return {"connected": 3.0}
+
+    monkeypatch.setattr(store.workers, "session_ages", session_ages)
+    lock = LockFile("local")
+    for info in (worker("connected"), worker("gone"), new_worker(lock.path)):
+        await store.workers.register(replace(info, lease=3))
+    await detector.check()
+    await clock.advance(3)
+    await detector.check()
+    lock.release()
+    assert [info.id for info in await store.workers.list() if info.is_dead] == ["gone"]
+
+
+async def test_worker_does_not_judge_itself_and_checks_no_faster_than_the_minimum_lease(
+    detector: FailureDetector, lease: Lease, store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await store.workers.register(worker("peer", lease=0.1))
+    await detector.check(has_peers=False)
+    assert detector.interval == 2
+    await detector.check()
+    assert detector.interval == pytest.approx(0.4)
+
+    await store.workers.declare_dead(await store.workers.list(["peer"]))
+    monkeypatch.setattr("actorjobs._worker.recovery.detector.read_lock", lambda _worker: LockState.RELEASED)
+    await detector.check()
+    assert (detector.interval, await is_dead(store, str(lease.owner))) == (2, False)
+
+
+async def test_death_of_a_peer_starts_a_search_immediately(
+    detector: FailureDetector, store: Store, clock: aj.VirtualClock
+) -> None:
+    lock = LockFile("peer")
+    await store.workers.register(new_worker(lock.path))
+    await detector.check()
+    await clock.advance(8)
+    detector.record_empty_search()
+    assert not await detector.check()
+    lock.close()
+    assert await detector.check()
+    assert (await is_dead(store, "peer"), lock.path.exists()) == (True, False)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import os
 import re
@@ -12,9 +13,10 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._model.lease import LockState, Phase
+from actorjobs._store.engine.workers import MAX_LEADERS
 from actorjobs._store.store import Store
 from actorjobs._worker.recovery.heartbeat import VirtualHeartbeat
-from actorjobs._worker.recovery.lease import Lease
+from actorjobs._worker.recovery.lease import Lease, Write
 from actorjobs._worker.recovery.lock_file import LockFile, lock_directory, new_owner_id, read_lock
 from tests.store.conformance.support import worker
 
@@ -124,3 +126,98 @@ def test_lock_file_recreates_a_deleted_temporary_directory(tmp_path: Path, monke
     lock = LockFile("owner")
     assert lock.path.exists()
     lock.release()
+
+
+async def test_lease_ages_from_the_sending_of_its_heartbeat(lease: Lease, store: Store, clock: aj.VirtualClock) -> None:
+    async def send_slowly(target: Store, write: Write) -> int | None:
+        await clock.advance(5)
+        return await write(target)
+
+    await clock.advance(1)
+    await lease.renew(store, send=send_slowly, loop_lag=0.5)
+    assert (lease.age, lease.is_due, lease.claiming_owner) == (5, True, lease.owner)
+    assert [info.loop_lag for info in await store.workers.list()] == [0.5]
+    await clock.advance(3)
+    assert lease.claiming_owner is None
+
+
+async def test_lease_of_a_dead_worker_is_revoked_once_and_replaced(store: Store, clock: aj.VirtualClock) -> None:
+    revoked: list[str] = []
+    lease = Lease(clock=clock, seconds=30, on_revoked=revoked.append)
+    old_owner = await lease.acquire(store)
+    await store.workers.declare_dead(await store.workers.list())
+    await lease.renew(store)
+    assert (lease.claiming_owner, lease.is_due, list(lock_directory().iterdir())) == (None, True, [])
+    await lease.renew(store)
+    lease.revoke(old_owner)
+    alive = [(info.id, info.lease) for info in await store.workers.list() if not info.is_dead]
+    assert (revoked, alive, lease.is_due) == ([old_owner], [(lease.owner, 30)], False)
+    await lease.release(store)
+
+
+@pytest.mark.parametrize(
+    ("error", "peer", "age"),
+    [
+        (aj.StoreUnavailable(), "none", 0),
+        (aj.StoreUnavailable(), "dead", 0),
+        (aj.StoreUnavailable(), "alive", 5),
+        (aj.StoreUnavailable(), "unknown", 5),
+        (LookupError(), "none", 5),
+    ],
+)
+async def test_failed_heartbeat_extends_only_a_lease_that_has_no_observers(
+    lease: Lease,
+    store: Store,
+    clock: aj.VirtualClock,
+    monkeypatch: pytest.MonkeyPatch,
+    error: Exception,
+    peer: str,
+    age: float,
+) -> None:
+    async def send(*_args: Any) -> NoReturn:
+        raise error
+
+    if peer in ("alive", "dead"):
+        await store.workers.register(worker("peer"))
+    if peer == "dead":
+        await store.workers.declare_dead(await store.workers.list(["peer"]))
+    if peer == "unknown":
+        monkeypatch.setattr(store.workers, "list", fail)
+    await clock.advance(5)
+    await lease.renew(store, send=send)
+    assert lease.age == age
+
+
+async def test_paused_process_gets_one_heartbeat_to_renew(lease: Lease, store: Store, clock: aj.VirtualClock) -> None:
+    await store.workers.register(worker("peer"))
+    phases: list[Phase] = []
+    for seconds in (60, 2, 2, 0.75, 0.25, 2.25):
+        await clock.advance(seconds)
+        phases.append(lease.check())
+    assert phases == [Phase.HOLDING] * 4 + [Phase.SURRENDERED, Phase.HOLDING]
+    await lease.renew(store, send=fail)
+    assert lease.check() is Phase.SURRENDERED
+
+
+async def test_shutdown_that_its_runs_caused_is_never_reported_as_draining(
+    store: Store, clock: aj.VirtualClock
+) -> None:
+    lease = Lease(clock=clock)
+    lease.drain()
+    await lease.acquire(store)
+    assert [info.is_draining for info in await store.workers.list()] == [True]
+    lease.drain(is_over_memory=True)
+    lease.drain()
+    assert not lease.is_draining
+    await lease.release(store)
+
+
+async def test_lease_ends_even_if_the_store_is_unavailable(lease: Lease, store: Store) -> None:
+    await lease.release(store, send=fail)
+    assert (lease.owner, list(lock_directory().iterdir())) == (None, [])
+
+
+async def test_only_the_oldest_workers_poll(lease: Lease, store: Store) -> None:
+    for rank, is_polling_leader in ((MAX_LEADERS - 1, True), (MAX_LEADERS, False)):
+        await lease.renew(store, send=lambda _store, _write, rank=rank: asyncio.sleep(0, rank))
+        assert lease.is_polling_leader is is_polling_leader
