@@ -9,7 +9,16 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from actorjobs._model.lifecycle import AttemptCounters, AttemptResult, Decision, decide
-from actorjobs._model.poison import LIFETIME_LOSS_CAP, POISON_THRESHOLD, is_new_checkpoint, is_reset_by_progress
+from actorjobs._model.poison import (
+    CONFIRMED_POISON,
+    LIFETIME_LOSS_CAP,
+    POISON_CANDIDATE_THRESHOLD,
+    POISON_THRESHOLD,
+    delay_after_loss,
+    is_charged,
+    is_new_checkpoint,
+    is_reset_by_progress,
+)
 from actorjobs._model.run import Outcome
 from actorjobs._worker.maintenance.rescue import rescue_settlements
 from tests.store.conformance.support import row_to_claim, worker
@@ -79,3 +88,33 @@ def test_loss_is_charged_only_with_evidence(
 @pytest.mark.parametrize(("text", "is_new"), [(None, False), ('{"b":2,"a":1}', False), ('{"a":1,"b":3}', True)])
 def test_only_a_changed_checkpoint_is_new(text: str | None, is_new: bool) -> None:
     assert is_new_checkpoint(text, '{"a":1,"b":2}') is is_new
+
+
+def test_first_checkpoint_is_new_unless_it_is_empty() -> None:
+    assert is_new_checkpoint('{"a":1}', None)
+    assert not is_new_checkpoint("{}", None)
+
+
+def test_stored_loss_thresholds() -> None:
+    """Workers of different releases, and a partial index, must agree on these values."""
+    assert (POISON_CANDIDATE_THRESHOLD, POISON_THRESHOLD, CONFIRMED_POISON) == (2, 5, 6)
+
+
+def test_delay_grows_with_each_loss_until_the_run_is_dead_lettered() -> None:
+    assert [delay_after_loss(losses) for losses in range(7)] == [0, 0, 2, 300, 3600, None, None]
+
+
+def test_first_loss_is_not_charged_if_there_is_another_explanation() -> None:
+    assert not is_charged("run", 0, started=False, blocking_run_id=None, draining=True)
+    assert not is_charged("run", 0, started=False, blocking_run_id="other", draining=False)
+
+
+def test_run_that_blocked_its_worker_is_charged_without_a_recorded_start() -> None:
+    assert is_charged("run", 3, started=False, blocking_run_id="run", draining=False)
+
+
+def test_progress_resets_losses_until_the_run_has_had_twenty() -> None:
+    assert not is_reset_by_progress(0, forgiven=0)
+    assert is_reset_by_progress(1, forgiven=0)
+    assert is_reset_by_progress(3, forgiven=16)
+    assert not is_reset_by_progress(3, forgiven=17)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Callable
 from dataclasses import fields
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -13,16 +14,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from actorjobs._model.retry import (
+    Backoff,
     Custom,
     Exponential,
     Fixed,
     Retry,
     exceeds_max_elapsed,
+    find_deadline_start,
     override_retry,
+    overrides_timeout,
     sole_error,
+    to_timeout,
 )
+from actorjobs._model.run import HistoryEntry, RunState
 from actorjobs._support.clock import MAX_DURATION, seconds
-from actorjobs.errors import InvalidOption
+from actorjobs.errors import AttemptCanceled, AttemptTimedOut, Cancel, Fail, InvalidOption, RetryLater, Snooze
 
 
 def min_random() -> float:
@@ -43,6 +49,11 @@ def delays(retry: Retry, count: int, random: Callable[[], float] = min_random) -
 def test_the_default_is_five_attempts_and_grows_from_15_seconds() -> None:
     assert Retry().attempts == 5
     assert delays(Retry(), 4) == pytest.approx([15, 30, 60, 120])
+
+
+def test_the_default_backoff_is_capped_at_an_hour_plus_ten_percent_jitter() -> None:
+    assert Retry().delay(20, ValueError(), min_random) == 3600
+    assert Retry().delay(20, ValueError(), lambda: 0.5) == pytest.approx(3780)
 
 
 def test_exponential_stays_at_its_cap() -> None:
@@ -163,6 +174,72 @@ def test_max_elapsed_bounds_the_start_of_the_next_attempt() -> None:
     assert not exceeds_max_elapsed(Retry(), elapsed=1e9, delay=1e9)
 
 
+def test_deadline_restarts_only_when_an_overdue_run_is_retried() -> None:
+    inserted_at = datetime(2027, 6, 1, tzinfo=UTC)
+
+    def find_start(*events: tuple[str, int]) -> float:
+        history = [
+            HistoryEntry(at=inserted_at + timedelta(seconds=offset), event=event, state=RunState.QUEUED, attempt=1)
+            for event, offset in events
+        ]
+        return (find_deadline_start(history, inserted_at, deadline=100) - inserted_at).total_seconds()
+
+    assert find_start() == 0
+    assert find_start(("rescheduled", 100)) == 0
+    assert find_start(("reopened", 99)) == 0
+    assert find_start(("reopened", 100)) == 100
+    assert find_start(("reopened", 100), ("reopened", 199)) == 100
+    assert find_start(("reopened", 100), ("reopened", 200)) == 200
+
+
+# --- timeouts ---------------------------------------------------------------------------------------------------------
+
+
+def test_only_an_explicit_outcome_overrides_a_timeout() -> None:
+    for error in (Cancel(), Fail(), Snooze(1), ExceptionGroup("g", [Fail()])):
+        assert overrides_timeout(error)
+    for error in (ValueError(), RetryLater(1), ExceptionGroup("g", [Fail(), Fail()])):
+        assert not overrides_timeout(error)
+
+
+def test_error_after_a_timeout_becomes_its_cause() -> None:
+    error = ValueError()
+    timeout = to_timeout(error, "The step timed out.")
+    assert type(timeout) is AttemptTimedOut
+    assert str(timeout) == "The step timed out."
+    assert timeout.__cause__ is error
+    assert to_timeout(timeout) is timeout
+
+
+def test_cancellation_is_not_the_cause_of_a_timeout() -> None:
+    class CancellationError(AttemptCanceled, Exception):
+        pass
+
+    for error in (asyncio.CancelledError(), AttemptCanceled("timeout"), CancellationError("timeout")):
+        assert to_timeout(error).__cause__ is None
+
+
+def test_never_applies_to_a_timeout_and_to_its_cause() -> None:
+    retry = Retry(never=KeyError)
+    assert retry.allows(AttemptTimedOut())
+    assert retry.allows(to_timeout(ValueError()))
+    assert not retry.allows(to_timeout(KeyError()))
+    assert not retry.allows(to_timeout(ExceptionGroup("g", [KeyError()])))
+    assert not retry.allows(ExceptionGroup("g", [to_timeout(KeyError())]))
+    assert not Retry(never=TimeoutError).allows(to_timeout(ValueError()))
+
+
+def test_never_ignores_the_cause_of_other_errors() -> None:
+    error = ValueError()
+    error.__cause__ = KeyError()
+    assert Retry(never=KeyError).allows(error)
+
+
+def test_on_ignores_the_cause_of_a_timeout() -> None:
+    assert Retry(on=TimeoutError).allows(to_timeout(KeyError()))
+    assert not Retry(on=KeyError).allows(to_timeout(KeyError()))
+
+
 # --- storage ---------------------------------------------------------------------------------------------------------
 
 
@@ -177,6 +254,23 @@ def test_max_elapsed_bounds_the_start_of_the_next_attempt() -> None:
 )
 def test_stored_policy_round_trips(retry: Retry) -> None:
     assert Retry.from_json(retry.to_json()) == retry
+
+
+@pytest.mark.parametrize(
+    ("backoff", "stored"),
+    [
+        (Fixed(2), {"kind": "fixed", "delay": 2}),
+        (Exponential(1, 3, 60, 0.5), {"kind": "exponential", "base": 1, "factor": 3, "cap": 60, "jitter": 0.5}),
+        (Custom(10, 30), {"kind": "custom", "delays": [10, 30]}),
+    ],
+)
+def test_stored_form_of_a_policy(backoff: Backoff, stored: dict[str, Any]) -> None:
+    assert Retry(3, backoff, max_elapsed=90).to_json() == {"attempts": 3, "backoff": stored, "max_elapsed": 90}
+
+
+def test_a_stored_policy_of_a_newer_release_may_have_unknown_options() -> None:
+    stored = Retry(3, Fixed(2)).to_json() | {"budget": 10, "on": "OSError"}
+    assert Retry.from_json(stored) == Retry(3, Fixed(2))
 
 
 def test_a_stored_policy_of_an_older_release_may_lack_an_option() -> None:
@@ -205,6 +299,7 @@ def test_a_stored_policy_keeps_the_jobs_own_exception_classes() -> None:
         [],
         {},
         {"attempts": 3},
+        {"backoff": {"kind": "fixed", "delay": 1}},
         {"attempts": 3, "backoff": None, "max_elapsed": None},
         {"attempts": 3, "backoff": {"kind": "quadratic"}, "max_elapsed": None},
         {"attempts": 3, "backoff": {"kind": "fixed", "delay": -1}, "max_elapsed": None},
@@ -254,7 +349,7 @@ def test_exponential_rejects_nonpositive_duration(make: Callable[[Any], Any], va
         make(value)
 
 
-@pytest.mark.parametrize("factor", [0, 0.9, -2, math.nan, math.inf, 1e300, True, "2", None])
+@pytest.mark.parametrize("factor", [0, 0.9, -2, 1_000.1, math.nan, math.inf, 1e300, True, "2", None])
 def test_exponential_rejects_invalid_factor(factor: Any) -> None:
     with pytest.raises(InvalidOption, match="factor of Exponential to be a number from 1 to 1,000"):
         Exponential(factor=factor)
