@@ -2,11 +2,15 @@ from __future__ import annotations
 
 import math
 import socket
-from collections.abc import Iterator
+from collections.abc import AsyncGenerator, Iterator
 
 import pytest
 
 from actorjobs._store.sql import scan_cursor
+from actorjobs._store.store import Store
+from actorjobs._support.clock import Clock
+from tests.store.conformance import OpenStore
+from tests.store.databases import opening
 from tests.store.test_conformance import TestPostgres
 
 
@@ -34,3 +38,27 @@ def closed_port() -> Iterator[int]:
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         yield bound.getsockname()[1]
+
+
+@pytest.fixture
+async def open_store(every_url: str) -> AsyncGenerator[OpenStore]:
+    async with opening(every_url) as open_store:
+        yield open_store
+
+
+@pytest.fixture
+async def store(open_store: OpenStore, clock: Clock) -> Store:
+    """Open a store on the virtual clock."""
+    return await open_store("default", clock)
+
+
+@pytest.fixture
+async def peer(open_store: OpenStore, clock: Clock) -> Store:
+    """Open a second store in the same namespace, as another process would."""
+    return await open_store("default", clock)
+
+
+@pytest.fixture
+async def foreign(open_store: OpenStore, clock: Clock) -> Store:
+    """Open a store in another namespace of the same database."""
+    return await open_store("foreign", clock)
