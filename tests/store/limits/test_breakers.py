@@ -1,0 +1,44 @@
+"""The outcomes that count for a circuit breaker."""
+
+from __future__ import annotations
+
+import actorjobs as aj
+from actorjobs._model.lifecycle import Suspension
+from actorjobs._model.run import Outcome
+from actorjobs._store.store import Store
+from actorjobs._support.clock import VirtualClock
+from tests.store.conformance.features.limits import accepted
+from tests.store.conformance.support import ending, settle
+from tests.store.limits.support import claim_all, for_customer, start_worker
+
+BREAKER = aj.Breaker(by="customer", after=1, of=1, pause=60)
+
+
+async def list_open(store: Store, *customers: str) -> list[str]:
+    exhausted = await store.limits.exhausted([f"customer={customer}" for customer in customers])
+    return [usage.key.removeprefix("customer=") for usage in exhausted]
+
+
+async def test_only_failures_and_timeouts_open_their_own_breaker(store: Store) -> None:
+    await start_worker(store, BREAKER, aj.Concurrency(100, key="all"))
+    outcomes = [outcome for outcome in Outcome if outcome is not Outcome.RUNNING]
+    await accepted(store, *(for_customer(outcome.value) for outcome in outcomes))
+    await settle(store, *map(ending, await claim_all(store), outcomes))
+    assert set(await list_open(store, *outcomes)) == {Outcome.FAILED, Outcome.TIMED_OUT}
+
+
+async def test_probe_closes_its_breaker_only_with_a_success_or_progress(store: Store, clock: VirtualClock) -> None:
+    await start_worker(store, BREAKER)
+    customers = ("succeeded", "progressed", "suspended", "snoozed")
+    await accepted(store, *map(for_customer, customers))
+    await settle(store, *(ending(claim, Outcome.FAILED, delay=60) for claim in await claim_all(store)))
+    await clock.advance(60)
+    succeeded, progressed, suspended, snoozed = await claim_all(store)
+    await settle(
+        store,
+        ending(succeeded),
+        ending(progressed, Outcome.SUSPENDED, delay=60, suspension=Suspension(has_progressed=True)),
+        ending(suspended, Outcome.SUSPENDED, delay=60, suspension=Suspension()),
+        ending(snoozed, Outcome.SNOOZED, delay=60),
+    )
+    assert await list_open(store, *customers) == ["suspended", "snoozed"]
