@@ -112,7 +112,6 @@ class Leasing(StoreFixtures):
             "not-checked": False,
         }
 
-    @pytest.mark.slow
     async def test_heartbeat_ranks_oldest_active_workers(self, store: Store, foreign: Store, travel: Travel) -> None:
         await foreign.workers.register(worker("theirs"))
         for owner in "edcba":

@@ -53,7 +53,6 @@ def finish_times(run: Run) -> dict[str, Any]:
 
 
 class Settling(StoreFixtures):
-    @pytest.mark.slow_variants
     @pytest.mark.core
     @pytest.mark.parametrize(
         ("outcome", "options", "state", "failures", "reason"),
@@ -376,7 +375,6 @@ class Settling(StoreFixtures):
 
     # Cancel requests
 
-    @pytest.mark.slow_variants
     @pytest.mark.parametrize("outcome", FINAL_OUTCOMES)
     async def test_only_success_overrides_cancel_request(self, store: Store, clock: Clock, outcome: Outcome) -> None:
         claim = await taken(store)

@@ -133,7 +133,6 @@ class Uniqueness(StoreFixtures):
         await accepted(store, unique())
         await accepted(foreign, unique())
 
-    @pytest.mark.slow_variants
     @pytest.mark.parametrize("state", list(RunState))
     async def test_run_holds_unique_key_until_finished(self, store: Store, state: RunState) -> None:
         run = await brought_to(store, state, payload=PAYLOAD, unique=Unique().to_json())
@@ -143,7 +142,6 @@ class Uniqueness(StoreFixtures):
         else:
             assert await dispatch_duplicate(store, unique()) == run.id
 
-    @pytest.mark.slow_variants
     @pytest.mark.parametrize("state", list(RunState))
     async def test_while_queued_holds_unique_key_until_start(self, store: Store, state: RunState) -> None:
         rule = Unique(while_="queued")
