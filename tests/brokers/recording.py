@@ -170,6 +170,9 @@ class Link:
         self.reader = asyncio.StreamReader()
         self.channels: dict[int, Channel] = {}
         self.transport = self
+        self.is_writable = asyncio.Event()
+        """An event that a test clears to stand for a full socket buffer."""
+        self.is_writable.set()
         self._is_closed = False
 
     def send(self, frame: Any, channel: int = 0) -> None:
@@ -235,7 +238,7 @@ class Link:
         return False
 
     async def drain(self) -> None:
-        pass
+        await self.is_writable.wait()
 
     async def wait_closed(self) -> None:
         pass

@@ -70,6 +70,11 @@ async def test_driver_call_outlives_a_timeout_and_its_callers_cancellation(rabbi
     assert await request == "reply"
 
 
+@pytest.mark.parametrize("name", ["aiormq", "aio_pika"])
+def test_driver_does_not_log_to_stderr_by_default(name: str) -> None:
+    assert any(isinstance(handler, logging.NullHandler) for handler in logging.getLogger(name).handlers)
+
+
 # Connecting
 
 

@@ -258,6 +258,25 @@ async def test_notifications_wait_for_the_next_connection(client: Worker, rabbit
     assert announced(rabbit.published) == [("run-0", 1), ("run-1", 1)]
 
 
+async def test_batch_that_cannot_be_written_for_ten_seconds_replaces_the_connection(
+    client: Worker, rabbit: RecordingBroker
+) -> None:
+    await notify(client, attempts(1))
+    link = rabbit.link("publish")
+    link.is_writable.clear()
+    await notify(client, attempts(2))
+    await asyncio.sleep(9.9)
+    assert client.notifier.stats.notifications["published"] == 2
+    assert client.notifier.stats.is_connected
+
+    await asyncio.sleep(0.2)
+    assert not client.notifier.stats.is_connected
+
+    link.is_writable.set()
+    await asyncio.sleep(0.5)
+    assert rabbit.link("publish") is not link
+
+
 async def test_next_connection_resumes_after_a_failed_batch(
     client: Worker, rabbit: RecordingBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
