@@ -263,7 +263,8 @@ class Connection:
         closing = asyncio.ensure_future(call_driver(self.connection.close(), timeout=CLOSE_SECONDS))
         try:
             with suppress(BrokerUnavailable, ChannelRejected):
-                await asyncio.shield(closing)
+                await asyncio.wait({closing})  # After a cancellation, Python 3.14's `shield` would log an error.
+                closing.result()
         except asyncio.CancelledError:
             await asyncio.wait({closing})
             with suppress(BrokerUnavailable, ChannelRejected):
