@@ -347,6 +347,11 @@ async def test_notifier_without_a_broker_has_nothing_to_report(worker: Worker) -
     assert (await notifier.depths(["mail"]), await notifier.info(["mail"])) == ({}, None)
 
 
+def test_process_without_a_worker_neither_leads_nor_runs_anything() -> None:
+    listener = Listener()
+    assert (listener.owner(), listener.is_leader(), listener.is_running("a")) == (None, False, False)
+
+
 def test_policy_components_are_recognized() -> None:
     assert (is_policy_component(policy_component("mail")), is_policy_component("broker")) == (True, False)
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from actorjobs._engine.attempt import RunningAttempt, Slot, SlotLoan
+from actorjobs._engine.attempt import RunningAttempt, Slot, SlotLoan, slot_loan
 from actorjobs._engine.handler_call import CallState, Location
 from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.context import Signal
@@ -64,6 +64,11 @@ def test_concurrent_waits_lend_one_slot_until_the_attempt_has_finished() -> None
     with loan:
         pass
     assert lent == [1, -1]
+
+
+def test_code_outside_a_handler_has_nothing_to_lend() -> None:
+    with slot_loan.get() as loan:
+        assert loan is None
 
 
 async def test_slot_is_lent_only_while_the_handler_waits(engine: Engine) -> None:

@@ -5,21 +5,24 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import Context
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from opentelemetry import trace
 from pydantic import BaseModel
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import actorjobs as aj
 from actorjobs._engine.dispatch import DispatchPipeline, DispatchWait, prepare_envelope
 from actorjobs._jobs.dispatch.envelopes import Envelopes
-from actorjobs._jobs.dispatch.routing import dispatching_in
+from actorjobs._jobs.dispatch.routing import bind_handler, dispatching_in
 from actorjobs._jobs.middleware import DispatchNext, Hooks, has_applied_middleware
 from actorjobs._model.run import Accepted, After, Envelope, new_traceparent
 from actorjobs.errors import PayloadInvalid, PolicyDenied, StorePermissionDenied, UnknownQueue
-from tests.support.engine import SettlingClock, build_services
+from actorjobs.testing import RecordingDispatcher
+from tests.support.engine import SettlingClock, build_services, new_context
 
 WAIT = DispatchWait(timeout=10, retention=60)
 
@@ -257,6 +260,34 @@ async def test_bulk_envelopes_stay_packed_unless_something_inspects_each(inspect
     await dispatches.pipeline.accept_many(send.envelopes([Message(text="a"), Message(text="b")]))
     [(envelopes, _)] = dispatches.inserts
     assert isinstance(envelopes, Envelopes) is (inspector is None)
+
+
+@pytest.mark.parametrize("path", ["one", "many"])
+async def test_trace_of_the_caller_is_continued_even_without_spans(path: str) -> None:
+    dispatches = Dispatches()
+    span = trace.NonRecordingSpan(trace.SpanContext(trace_id=1, span_id=2, is_remote=False))
+    envelopes = send.envelopes([Message(text="a"), Message(text="b")])
+    with trace.use_span(span):
+        if path == "one":
+            await dispatches.pipeline.accept(envelopes[0])
+        else:
+            await dispatches.pipeline.accept_many(envelopes)
+    assert {item.trace_id for item in dispatches.stored} == {f"{1:032x}"}
+
+
+def test_dispatch_that_has_lost_the_tenant_of_its_attempt_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    def dispatch_after_attempt() -> None:
+        ctx = new_context()
+        ctx.tenant = "acme"
+        with bind_handler(ctx, RecordingDispatcher()):
+            pass
+        prepare_envelope(message(tenant="acme"), registry)
+        assert caplog.messages == []
+        prepare_envelope(message(), registry)
+
+    registry = Dispatches().services.registry
+    Context().run(dispatch_after_attempt)
+    assert "without a tenant" in caplog.text
 
 
 async def test_packed_envelopes_are_still_checked() -> None:

@@ -268,6 +268,10 @@ class TestLog:
             f"{prefix}, but its result could not be stored: ValueError: {'x' * 300}",
         ]
 
+    def test_error_message_cannot_forge_a_line(self, events: Events, caplog: pytest.LogCaptureFixture) -> None:
+        events.settled(failure(message="first\nsecond"), RunState.RETRYING)
+        assert caplog.messages[0].endswith("first second")
+
     def test_remembered_tracebacks_are_bounded(
         self, events: Events, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
     ) -> None:

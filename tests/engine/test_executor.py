@@ -196,15 +196,29 @@ async def test_invalid_run_is_dead_lettered_without_a_call(engine: Engine, field
 
 
 async def test_arguments_of_another_release_are_fitted_only_if_they_are_invalid(engine: Engine) -> None:
-    engine.store.fitted_payload = "{}"
-    assert (await perform(engine, payload="null")).claim.payload == "null"
-    settlement = await perform(engine, payload='{"removed": 1}')
-    assert (settlement.outcome, settlement.claim.payload) == ("succeeded", "{}")
+    engine.store.fitted_arguments = ("{}", "null")
+    await perform(engine)
+    settlement = await perform(engine, constructor_args='{"removed": 1}')
+    assert engine.store.unfitted == [(1, "null", '{"removed": 1}')]
+    assert (settlement.outcome, settlement.claim.payload, settlement.claim.constructor_args) == (
+        "succeeded",
+        "{}",
+        "null",
+    )
+
+
+async def test_payload_is_upcast_from_the_version_of_its_run(engine: Engine) -> None:
+    @aj.job("executor:greet", version=3, upcast=lambda _payload, version: {"name": f"from version {version}"})
+    async def greet(name: str) -> str:
+        return name
+
+    engine.services.registry.add([greet])
+    assert (await perform(engine, job="executor:greet", version=2)).result == '"from version 2"'
 
 
 @pytest.mark.parametrize("source", ["job", "queue"])
 async def test_isolated_run_goes_to_the_child_with_fitted_arguments(engine: Engine, source: str) -> None:
-    engine.store.fitted_payload = "{}"
+    engine.store.fitted_arguments = ("{}", None)
     if source == "job":
         redefine_job(engine, isolation=aj.Process())
     slot = Slot("actor", is_isolated=source == "queue")

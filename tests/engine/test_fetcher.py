@@ -134,8 +134,9 @@ async def test_nothing_is_claimed_without_a_lease(engine: Engine) -> None:
     engine.owner = None
     await engine.enqueue("a")
     await engine.start_pool()
+    await engine.clock.advance(0.25 + MARGIN)
     assert engine.store.requests == []
-    assert engine.notifier.waits == [(0.25, False)]
+    assert engine.notifier.waits == [(0.25, False)] * 2
     engine.owner = OWNER
     await engine.clock.advance(0.25 + MARGIN)
     assert engine.started == ["a"]

@@ -7,6 +7,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -23,6 +24,7 @@ from actorjobs._model.run import Outcome
 from actorjobs._support import framework_hooks
 from actorjobs.testing import RecordingDispatcher
 from tests.support.engine import Engine, RecordingSupervisor, new_context
+from tests.support.waiting import until
 
 
 def define(handler: Callable[..., Any]) -> Any:
@@ -73,6 +75,39 @@ async def test_def_handler_runs_in_a_thread_with_its_tenant_and_dispatcher(kind:
     with ThreadPoolExecutor(1) as executor:
         await call(handler, ctx, dispatcher=dispatcher, threads=executor if kind == "executor" else CapacityLimiter(1))
     assert seen == ["acme", ctx, dispatcher, True]
+
+
+async def test_def_handler_shares_the_thread_of_a_test_with_an_open_transaction(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def call_sync(work: Callable[[], object]) -> object:
+        return work()
+
+    def handler() -> int:
+        return threading.get_ident()
+
+    monkeypatch.setattr("actorjobs._engine.invoke.find_test_thread", lambda: SimpleNamespace(call_sync=call_sync))
+    assert await call(handler) == success(str(threading.get_ident()))
+
+
+async def test_def_handler_keeps_its_tenant_after_its_task_is_canceled() -> None:
+    def handler() -> None:
+        has_started.set()
+        may_continue.wait()
+        tenants.append(aj.current_tenant())
+
+    has_started = threading.Event()
+    may_continue = threading.Event()
+    tenants: list[str | None] = []
+    ctx = new_context()
+    ctx.tenant = "acme"
+    calling = asyncio.create_task(call(handler, ctx))
+    await until(has_started.is_set)
+    calling.cancel()
+    await asyncio.wait({calling})
+    may_continue.set()
+    await until(lambda: tenants)
+    assert tenants == ["acme"]
 
 
 async def test_any_error_is_returned_instead_of_raised() -> None:

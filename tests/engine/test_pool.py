@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Sequence
 from contextvars import ContextVar
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
 import pytest
 
@@ -13,6 +15,7 @@ import actorjobs as aj
 from actorjobs._engine import pool as pool_module
 from actorjobs._engine.attempt import Slot, slot_loan
 from actorjobs._engine.pool import Pool, PoolStatistics
+from actorjobs._jobs.context import get_internals
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.run import CancelReason
 from actorjobs._store.records import QueueInfo
@@ -152,6 +155,19 @@ class TestSettlement:
         assert (engine.notifier.ended, engine.strategy.settled_runs) == ([QUEUE], ["a"])
         assert (pool.statistics().performed, pool.statistics().failed) == (1, 0)
         assert ("will be rescued" in caplog.text) is (commit == "fails")
+
+    async def test_settled_attempt_is_freed_without_the_garbage_collector(self, engine: Engine) -> None:
+        async def read_log(_attempt: object, _result: object) -> None: ...
+
+        await engine.start_pool()
+        await engine.enqueue("a")
+        attempt = engine.executor.running["a"]
+        attempt.read_log = partial(read_log, attempt)
+        get_internals(engine.contexts.pop("a")).backend = cast("Any", attempt)
+        reference = weakref.ref(attempt)
+        del attempt
+        await engine.end("a")
+        assert reference() is None
 
     async def test_late_commit_leaves_the_next_attempt_of_its_run_in_flight(self, engine: Engine) -> None:
         engine.delays_commits = True
@@ -297,6 +313,15 @@ class TestScaling:
         await engine.end("parent")
         await engine.end("child")
         assert (engine.started, pool.load.ready) == (["parent", "child"], 1)
+
+    async def test_held_run_lends_its_slot_until_its_code_stops(self, engine: Engine) -> None:
+        engine.behaviors["held"] = engine.ignore_cancellation
+        pool = await engine.start_pool(1)
+        await engine.enqueue("held", "next", partition_key="exclusive", timeout=10)
+        await engine.clock.advance(16)
+        assert (engine.started, engine.outcomes) == (["held", "next"], [])
+        await engine.end("held")
+        assert (engine.outcomes, pool.load.lent) == ([("held", "succeeded")], 0)
 
     async def test_loan_ends_with_its_attempt_even_if_a_leaked_task_is_waiting(self, engine: Engine) -> None:
         async def leak_task(ctx: aj.JobContext[Engine]) -> None:

@@ -131,10 +131,11 @@ class StubStore:
         self.start_result: bool | Exception = True
         self.previous: PreviousAttempt | Exception | None = None
         self.has_restarted_actor: bool | Exception = False
-        self.fitted_payload: str | None = None
+        self.fitted_arguments: tuple[str, str | None] | None = None
+        self.unfitted: list[tuple[int, str, str | None]] = []
 
     async def claim_due(self, item: tuple[ClaimRequest, str]) -> ClaimResult:
-        request, _ = item
+        request, owner = item
         self.requests.append(request)
         await asyncio.sleep(0)
         await self.may_respond.wait()
@@ -145,7 +146,7 @@ class StubStore:
         for claim in claims:
             waiting.remove(claim)
         if claims:
-            return ClaimResult(claims=claims, next_due=0)
+            return ClaimResult(claims=[replace(claim, owner=owner) for claim in claims], next_due=0)
         return ClaimResult(
             claims=[],
             next_due=self.next_due,
@@ -181,9 +182,10 @@ class StubStore:
         return [{} for _ in names]
 
     async def fit_arguments(
-        self, _load_defaults: object, _job: Definition, _version: int, payload: str, constructor_args: str | None
+        self, _load_defaults: object, _job: Definition, version: int, payload: str, constructor_args: str | None
     ) -> tuple[str, str | None]:
-        return self.fitted_payload or payload, constructor_args
+        self.unfitted.append((version, payload, constructor_args))
+        return self.fitted_arguments or (payload, constructor_args)
 
 
 class PlainStrategy:

@@ -191,3 +191,16 @@ async def test_discovering_a_run_requires_both_listing_and_reading() -> None:
     assert await Guard(Policy(lambda access: access.tenant == "acme")).may_discover(RUN)
     assert not await Guard(Policy(lambda access: access.run is None)).may_discover(RUN)
     assert not await Guard(Policy(lambda access: access.run is not None)).may_discover(RUN)
+
+
+async def test_denial_names_its_target_and_its_caller() -> None:
+    async def describe(**target: str) -> str:
+        with pytest.raises(PolicyDenied) as caught:
+            await Guard(Policy(lambda _access: False)).require("pause", "queue", **target)
+        return str(caught.value).partition(" action on ")[2]
+
+    assert await describe() == "the 'queue' resource."
+    with aj.tenant("acme"):
+        assert await describe(job="mail:send", queue="mail") == "'mail:send'. The caller is tenant 'acme'."
+    with request_tenant(None):
+        assert (await describe(queue="mail")).startswith("'mail'. The request has no tenant.")

@@ -221,3 +221,25 @@ async def test_only_the_oldest_workers_poll(lease: Lease, store: Store) -> None:
     for rank, is_polling_leader in ((MAX_LEADERS - 1, True), (MAX_LEADERS, False)):
         await lease.renew(store, send=lambda _store, _write, rank=rank: asyncio.sleep(0, rank))
         assert lease.is_polling_leader is is_polling_leader
+
+
+async def test_new_lease_ages_from_the_sending_of_its_registration(
+    store: Store, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store.workers, "register", lambda _worker: clock.advance(3))
+    lease = Lease(clock=clock)
+    await clock.advance(100)
+    assert await lease.acquire(store) == lease.claiming_owner
+    assert (lease.age, lease.fresh_since) == (3, 103)
+    await lease.release(store)
+
+
+async def test_virtual_heartbeat_renews_the_lease_only_when_it_is_due(store: Store, clock: aj.VirtualClock) -> None:
+    lease = Lease(clock=clock)
+    heartbeat = VirtualHeartbeat(lease, store, clock)
+    await heartbeat.start()
+    await clock.advance(4)
+    assert lease.age == 4
+    await clock.advance(1)
+    assert lease.age == 0
+    await heartbeat.stop()

@@ -7,10 +7,12 @@ import stat
 import sys
 from dataclasses import replace
 from pathlib import Path
+from weakref import WeakSet
 
 import pytest
 
 from actorjobs._model.lease import LockState
+from actorjobs._worker.recovery import lock_file
 from actorjobs._worker.recovery.lock_file import (
     LockFile,
     boot_id,
@@ -43,6 +45,13 @@ def test_lock_proves_nothing_about_another_host_or_boot(fields: dict[str, str]) 
     lock = LockFile("owner")
     lock.close()
     assert read_lock(replace(new_worker(lock.path), **fields)) is LockState.UNKNOWN
+
+
+def test_forked_process_does_not_keep_the_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lock_file, "_held_locks", WeakSet())
+    lock = LockFile("owner")
+    lock_file._close_inherited_locks()  # A child process calls this after the fork.
+    assert read_lock(new_worker(lock.path)) is LockState.RELEASED
 
 
 def test_deleted_lock_file_causes_no_errors() -> None:

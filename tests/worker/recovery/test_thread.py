@@ -192,3 +192,59 @@ async def test_thread_closes_its_store_when_it_is_not_needed(
 async def test_thread_does_not_keep_the_process_alive(store: Store, clock: aj.VirtualClock) -> None:
     async with beating(store, clock):
         assert {thread.daemon for thread in threading.enumerate() if thread.name == "actorjobs-heartbeat"} == {True}
+
+
+class ScriptedMonitor:
+    """A loop monitor that reports a fixed lag, and that can make a heartbeat fail."""
+
+    def __init__(self) -> None:
+        self.is_running = False
+        self.ticks = 0
+        self.errors: list[Exception] = []
+
+    @property
+    def is_stuck(self) -> bool:
+        self.ticks += 1
+        if self.errors:
+            raise self.errors.pop()
+        return False
+
+    def start(self) -> None:
+        self.is_running = True
+
+    def stop(self) -> None:
+        self.is_running = False
+
+    def check(self) -> None: ...
+
+    def take_peak_lag(self) -> float:
+        return 1.5
+
+
+async def test_thread_survives_an_error_and_reports_the_lag_only_when_a_heartbeat_is_due(
+    store: Store, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monitor = ScriptedMonitor()
+    monitor.errors.append(LookupError())
+    monkeypatch.setattr(loop_monitor, "LoopMonitor", lambda _find_blocking_run: monitor)
+    async with beating(store, clock) as lease:
+        await clock.advance(4)
+        ticks = monitor.ticks
+        await until(lambda: monitor.ticks >= ticks + 2)
+        assert (lease.age, monitor.is_running) == (4, True)
+        await clock.advance(1)
+        await until(lambda: lease.age == 0)
+        assert [worker.loop_lag for worker in await store.workers.list()] == [1.5]
+    assert not monitor.is_running
+
+
+async def test_start_gives_up_on_a_store_that_hangs(clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def hang() -> Store:
+        await until(lambda: not monitor.is_running)
+        raise aj.StoreUnavailable("The connection timed out.")
+
+    monkeypatch.setattr(heartbeat, "START_TIMEOUT", 0)
+    monitor: Any = ScriptedMonitor()
+    thread = heartbeat.Heartbeat(Lease(clock=clock), monitor, open_store=hang, shared=None, exit_when_stuck=False)
+    with pytest.raises(TimeoutError):
+        await thread.start()
