@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from itertools import count as numbers_from
 from pathlib import Path
@@ -15,7 +15,16 @@ import pytest
 
 import actorjobs as aj
 from tests.brokers.external.app import count
-from tests.brokers.external.support import Broker, echo, get_headers, open_broker, wait_until_finished
+from tests.brokers.external.support import (
+    SECRET,
+    Broker,
+    echo,
+    get_headers,
+    login,
+    open_broker,
+    wait_until_finished,
+    wait_until_recorded,
+)
 from tests.brokers.pools import notifier_of, wait
 from tests.support.rabbitmq.conftest import cluster, cluster_of_module, node, node_of_module
 from tests.support.rabbitmq.nodes import Cluster, Node
@@ -101,43 +110,79 @@ async def test_message_stays_in_rabbitmq_while_the_database_is_down(
 ) -> None:
     caplog.set_level("INFO", "actorjobs.broker")
     monkeypatch.setattr("actorjobs._brokers.rabbitmq.intake.RETRY_DELAY", 0.05)
-    async with Proxy(postgres_url) as database, broker.runtime(store=database.url) as worker:
+    async with (
+        Proxy(postgres_url) as database,
+        Proxy(broker.url) as rabbitmq,
+        broker.runtime(store=database.url, broker=rabbitmq.url) as worker,
+    ):
         database.refuse()
         database.reset()
         await broker.publish("external:echo", {"text": "a"})
         await until(lambda: "job messages" in worker.health)
+        # RabbitMQ requeues the message only if it is still unacknowledged.
+        rabbitmq.refuse()
+        rabbitmq.reset()
+        await broker.wait_for_depth(broker.work, 1)
+        rabbitmq.heal()
+        await until(lambda: "job messages" in worker.health)
         database.heal()
-        assert [run.result for run in await wait_until_finished(worker, 1)] == ["a"]
+        await wait_until_succeeded(worker, 1)
+        assert [run.result for run in await worker.runs.list()] == ["a"]
         assert "job messages" not in worker.health
     assert "Processing job messages" in caplog.messages
     assert await broker.depth(broker.rejected) == 0
 
 
-async def test_unrecorded_message_is_redelivered_after_a_later_one_is_acknowledged(broker: Broker) -> None:
-    async def stall_once(envelope: aj.Envelope, call_next: aj.types.DispatchNext) -> aj.types.Accepted:
-        if not stalled.is_set():
+async def record_another_job(broker: Broker, worker: aj.Runtime) -> None:
+    async with broker.producer() as producer:
+        # The message of a delayed job is acknowledged as soon as its run is recorded.
+        await producer.dispatch(echo.options(delay=3600).envelope("second"))
+    # With a prefetch count of 2, a third delivery proves that RabbitMQ has that acknowledgment.
+    await broker.publish(echo.name, {"text": "third"})
+    await wait_until_recorded(worker, 2)
+
+
+async def finish_a_backlog(broker: Broker, worker: aj.Runtime) -> None:
+    """End attempts while more runs are waiting. An idle pool releases no message for an attempt."""
+    handles = [await worker.dispatch(wait) for _ in range(10)]
+    await until(lambda: len(broker.latch.started) == 2)
+    broker.latch.is_open.set()
+    for handle in handles:
+        await handle.result(timeout=TIMEOUT_SECONDS)
+
+
+async def drain_the_paused_queue(broker: Broker, worker: aj.Runtime) -> None:
+    await worker.queues.pause("work")
+    for _ in range(10):
+        await broker.publish(echo.name, {"text": "paused"})
+    await wait_until_recorded(worker, 10)
+    await worker.queues.resume("work")
+
+
+async def shut_down(broker: Broker, worker: aj.Runtime) -> None:
+    await worker.close()
+
+
+@pytest.mark.parametrize("acknowledge", [record_another_job, finish_a_backlog, drain_the_paused_queue, shut_down])
+async def test_unrecorded_message_is_redelivered_after_a_later_one_is_acknowledged(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch, acknowledge: Callable[[Broker, aj.Runtime], Awaitable[None]]
+) -> None:
+    """Only the second worker can record the first job, so the job must still be in RabbitMQ."""
+
+    async def stall_first(envelope: aj.Envelope, call_next: aj.types.DispatchNext) -> aj.types.Accepted:
+        if envelope.job == login.name:
             stalled.set()
             await asyncio.Event().wait()
         return await call_next(envelope)
 
-    async def has_performed(text: str) -> bool:
-        return any(run.result == text for run in await worker.runs.list())
-
+    monkeypatch.setattr("actorjobs._runtime.external.recorder.RECORD_TIMEOUT", 3600.0)
     stalled = asyncio.Event()
-    async with (
-        Proxy(broker.url) as proxy,
-        broker.runtime(broker=proxy.url, queues={"work": 2}, dispatch_middleware=[stall_once]) as worker,
-        broker.producer() as producer,
-    ):
-        await broker.publish("external:echo", {"text": "first"})
+    async with broker.runtime(queues={"work": 2}, dispatch_middleware=[stall_first]) as worker:
+        await broker.publish(login.name, {"userName": "ada", "password": SECRET})
         await until(stalled.is_set)
-        # The message of a delayed job is acknowledged as soon as its run is recorded.
-        await producer.dispatch(echo.options(delay=3600).envelope("second"))
-        # With a prefetch count of 2, a third delivery proves that RabbitMQ has that acknowledgment.
-        await broker.publish("external:echo", {"text": "third"})
-        await becomes(lambda: has_performed("third"))
-        proxy.reset()
-        await becomes(lambda: has_performed("first"))
+        await acknowledge(broker, worker)
+    async with broker.runtime() as successor:
+        await becomes(lambda: successor.runs.list(job=login.name, state="succeeded"))
 
 
 async def test_purge_loses_only_unrecorded_jobs(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -211,7 +256,7 @@ async def test_confirmed_jobs_survive_the_loss_of_the_queue_leader(cluster: Clus
     async with open_broker(cluster.nodes[0].url, "failover", postgres_url) as setup:
         leader = await cluster.leader_of(setup.work)
     survivor = next(node for node in cluster.nodes if node is not leader)
-    login = urlsplit(leader.url).netloc.rpartition("@")[0]
+    credentials = urlsplit(leader.url).netloc.rpartition("@")[0]
     numbers = numbers_from(1)  # The first attempt of count(0) never ends.
     confirmed: dict[str, int] = {}
     is_publishing = True
@@ -233,7 +278,7 @@ async def test_confirmed_jobs_survive_the_loss_of_the_queue_leader(cluster: Clus
     ):
         # Both clients start on the leader, so that they lose their connections too.
         to_survivor.refuse()
-        url = f"amqp://{login}@127.0.0.1:{leader.port},127.0.0.1:{to_survivor.port}/"
+        url = f"amqp://{credentials}@127.0.0.1:{leader.port},127.0.0.1:{to_survivor.port}/"
         async with (
             broker.runtime(count, broker=url, queues={"work": 10}) as worker,
             aj.Producer(url, namespace="failover") as producer,

@@ -8,6 +8,8 @@ from urllib.parse import urlsplit
 import pytest
 from pamqp.commands import Basic
 
+from actorjobs._brokers.rabbitmq.confirms import ConfirmedPublisher
+from actorjobs.errors import BrokerUnavailable
 from tests.brokers.external.support import SECRET, Broker, get_headers, wait_until_finished
 from tests.brokers.pools import notifier_of
 from tests.support.waiting import until
@@ -157,6 +159,17 @@ async def test_full_rejected_queue_does_not_stall_the_work_queue(broker: Broker)
     await broker.publish(ECHO, {"text": "next"})
     async with broker.runtime(queues={"work": 1}) as worker:
         await until(lambda: notifier_of(worker).stats.external_jobs == {"recorded": 1, "rejected": 1})
+
+
+async def test_message_is_dead_lettered_after_a_failed_copy(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(*_args: object) -> None:
+        raise BrokerUnavailable("The message was not confirmed.")
+
+    monkeypatch.setattr(ConfirmedPublisher, "publish", fail)
+    await broker.publish(None, BODY)
+    async with broker.runtime():
+        message = await broker.take(broker.rejected)
+    assert (message.body, get_headers(message)["x-first-death-reason"]) == (BODY, "rejected")
 
 
 async def test_message_waits_if_its_queue_would_discard_it(broker: Broker) -> None:
