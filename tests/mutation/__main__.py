@@ -59,10 +59,9 @@ def find_target_mutants(root: Path, target: str) -> list[Mutant]:
     return [mutant for mutant in mutants if int(first) <= mutant.line <= int(last or first)]
 
 
-def run_mutant(checkout: Checkout, mutant: Mutant, tests: Sequence[str], seconds: float) -> tuple[Verdict, str]:
+def run_mutant(checkout: Checkout, mutant: Mutant, coverage: Coverage, seconds: float) -> tuple[Verdict, str]:
     """Run tests until one fails or the time is up, and return the verdict with an explanation."""
-    if not tests:
-        return Verdict.NOT_REACHED, "no test executes this line"
+    tests = coverage.select_tests(mutant)
     deadline = time.monotonic() + seconds
     passed = 0
     with checkout.mutate(mutant):
@@ -72,6 +71,8 @@ def run_mutant(checkout: Checkout, mutant: Mutant, tests: Sequence[str], seconds
             if failure is not None:
                 return Verdict.CAUGHT, f"by {failure}"
             passed += len(batch)
+    if not coverage.find_reaching_tests(mutant):
+        return Verdict.NOT_REACHED, "no test executes this line"
     return Verdict.SURVIVED, f"{passed} of {len(tests)} tests ran"
 
 
@@ -84,7 +85,7 @@ def run_sample(sample: Sequence[Mutant], checkouts: Sequence[Checkout], coverage
     def run(mutant: Mutant) -> Verdict:
         checkout = idle.get()
         try:
-            verdict, explanation = run_mutant(checkout, mutant, coverage.select_tests(mutant), seconds)
+            verdict, explanation = run_mutant(checkout, mutant, coverage, seconds)
         finally:
             idle.put(checkout)
         print(f"{verdict}: {mutant.path}:{mutant.line} ({explanation})\n{mutant.format_diff()}", flush=True)

@@ -29,7 +29,9 @@ class Mutant:
 
     def apply(self) -> str:
         """Return the module's mutated source."""
-        return mutate_code(self.source, self.operator, self.occurrence)
+        source = mutate_code(self.source, self.operator, self.occurrence)
+        # Cosmic Ray does not define this class, so every exception that reached the clause would become a `NameError`.
+        return source.replace("CosmicRayTestingException", "FloatingPointError")
 
     def is_valid(self) -> bool:
         """Return whether the mutant compiles. For example, `|` in a pattern cannot become `&`."""

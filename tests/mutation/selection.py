@@ -23,13 +23,21 @@ class Coverage:
                 self._tests_by_line[Path(name)][line] = tests
                 self._line_counts.update(tests)
 
-    def select_tests(self, mutant: Mutant) -> list[str]:
-        """Return the tests that reach a mutant, starting with the most direct ones."""
-        tests_by_line = self._tests_by_line[mutant.path]
+    def find_reaching_tests(self, mutant: Mutant) -> set[str]:
+        """Return the tests that execute a mutant's statement."""
         if mutant.statement_lines is None:
-            tests = set(self._line_counts)
-        else:
-            tests = set().union(*(tests_by_line.get(line, ()) for line in mutant.statement_lines))
+            return set(self._line_counts)
+        tests_by_line = self._tests_by_line[mutant.path]
+        return set().union(*(tests_by_line.get(line, ()) for line in mutant.statement_lines))
+
+    def select_tests(self, mutant: Mutant) -> list[str]:
+        """Return the tests that may catch a mutant, starting with the most direct ones."""
+        tests_by_line = self._tests_by_line[mutant.path]
+        tests = self.find_reaching_tests(mutant)
+        if not tests:
+            # On Python 3.11, coverage misses the lines after an `await` that has caught a cancellation.
+            previous_line = max((line for line in tests_by_line if line < mutant.line), default=0)
+            tests = tests_by_line.get(previous_line, set())
         lines_in_module = Counter(test for executing in tests_by_line.values() for test in executing)
 
         def rank(test: str) -> tuple[bool, float, str]:
