@@ -9,6 +9,7 @@ import re
 import sqlite3
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import closing, suppress
@@ -34,7 +35,7 @@ from actorjobs._support.clock import SystemClock
 from actorjobs.errors import InvalidOption, SchemaOutdated, StoreUnavailable
 from tests.store.conformance.support import EVERYTHING, accepted, brought_to, envelope, take
 from tests.store.databases import SECRET, Stores
-from tests.support.waiting import until
+from tests.support.waiting import TIMEOUT_SECONDS, until
 
 ROOT = Path(__file__).parents[2]
 
@@ -285,6 +286,24 @@ async def test_canceled_insert_is_atomic(store: Store, sqlite_url: str) -> None:
     # The insert was in flight, so it completed before the cancellation propagated.
     assert (await store.runs.get(sent.id)).id == sent.id
     await accepted(store, envelope())
+
+
+async def test_failure_of_a_canceled_transaction_is_not_logged(store: Store, caplog: pytest.LogCaptureFixture) -> None:
+    def fail(_connection: Connection) -> None:
+        started.set()
+        canceled.wait(TIMEOUT_SECONDS)
+        raise ValueError
+
+    started = threading.Event()
+    canceled = threading.Event()
+    writing = asyncio.create_task(store._database.write(fail))
+    await until(started.is_set)
+    writing.cancel()
+    await asyncio.sleep(0)
+    canceled.set()
+    with pytest.raises(asyncio.CancelledError):
+        await writing
+    assert caplog.messages == []
 
 
 # --- Invalid URLs and files ------------------------------------------------------------------------------------------

@@ -121,7 +121,8 @@ async def _run_to_completion(execute: Callable[[str], Awaitable[object]], sql: s
     """Execute a command, and let it finish before a cancellation propagates."""
     task = asyncio.ensure_future(execute(sql))
     try:
-        await asyncio.shield(task)
+        await asyncio.wait([task])  # After a cancellation, Python 3.14's `shield` would log an error.
+        task.result()
     except asyncio.CancelledError:
         with CancelScope(shield=True), suppress(Exception):
             await task

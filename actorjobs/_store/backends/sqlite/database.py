@@ -230,7 +230,8 @@ class SqliteDatabase(Database):
             raise StoreUnavailable(f"The store at {self.redacted_url} is closed.") from None
         self.in_flight += 1
         try:
-            return await asyncio.shield(future)
+            await asyncio.wait([future])  # After a cancellation, Python 3.14's `shield` would log an error.
+            return future.result()
         except asyncio.CancelledError:
             await _wait_until_done(future)
             raise
