@@ -1,4 +1,4 @@
-"""When a fetcher claims, how many runs it claims, and how it recovers from a failed claim."""
+"""The timing and size of a fetcher's claims, and its recovery from a failed claim."""
 
 from __future__ import annotations
 

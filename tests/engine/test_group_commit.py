@@ -24,7 +24,7 @@ from actorjobs.errors import NoRuntime, ValueRejected
 from tests.store.conformance.support import OWNER, QUEUE, ending, envelope, row_to_claim
 from tests.support.engine import SettlingClock, build_services, new_claims
 
-caller = ContextVar("caller", default="nobody")
+caller = ContextVar("caller", default="unset")
 
 
 @pytest.fixture
@@ -115,7 +115,7 @@ class TestGroupCommit:
         caller.set("the test")
         future = GroupCommit[str, str]("test", Table(lambda _item: caller.get())).put("a")
         await clock.settle()
-        assert future.result() == "nobody"
+        assert future.result() == "unset"
 
     async def test_canceled_commit_is_repeated_in_order(self, clock: SettlingClock) -> None:
         table = Table()

@@ -192,3 +192,17 @@ async def test_death_of_a_peer_starts_a_search_immediately(
     lock.close()
     assert await detector.check()
     assert (await is_dead(store, "peer"), lock.path.exists()) == (True, False)
+
+
+async def test_lock_file_stays_as_evidence_until_its_worker_is_declared_dead(
+    detector: FailureDetector, store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def skip_locked_rows(_workers: Sequence[WorkerInfo]) -> list[str]:
+        return []
+
+    monkeypatch.setattr(store.workers, "declare_dead", skip_locked_rows)
+    lock = LockFile("peer")
+    await store.workers.register(new_worker(lock.path))
+    lock.close()
+    await detector.check()
+    assert lock.path.exists()
