@@ -151,7 +151,7 @@ async def test_transaction_is_reported_only_if_it_commits(
         ]
 
 
-async def test_commit_in_another_thread_is_reported_on_the_loop(events: Events) -> None:
+async def test_commit_in_another_thread_is_reported_on_the_loop(events: Events, clock: SettlingClock) -> None:
     loop = asyncio.get_running_loop()
     loop.set_debug(True)  # The loop then rejects calls that are not thread-safe.
     loops: list[asyncio.AbstractEventLoop] = []
@@ -159,6 +159,7 @@ async def test_commit_in_another_thread_is_reported_on_the_loop(events: Events) 
     with Session() as session:
         events.after_commit(session, lambda: loops.append(asyncio.get_running_loop()))
         await asyncio.to_thread(session.commit)
+    await clock.settle()
     assert loops == [loop]
 
 
