@@ -58,7 +58,7 @@ def find_mutants(root: Path, path: Path) -> Iterator[Mutant]:
 
 
 def _is_excluded(node: NodeOrLeaf) -> bool:
-    """Return whether a node is part of a log call, an error's text, or a declaration of types."""
+    """Return whether a node is part of a log call, an error's text, an assertion, or a declaration."""
     while node.parent is not None:
         if _is_text(node) or _is_declaration(node):
             return True
@@ -79,6 +79,10 @@ def _is_declaration(node: NodeOrLeaf) -> bool:
         return True
     if node.type == "if_stmt":
         return _get_code(node.children[1]) == "TYPE_CHECKING"
+    if node.type == "argument":
+        return _get_code(node) == "strict=True"  # This argument of `zip` is an assertion.
+    if node.parent.type == "parameters" and node == "*":
+        return True
     previous = node.get_previous_sibling()
     return previous == "->" or (previous == ":" and node.parent.type == "annassign")
 
