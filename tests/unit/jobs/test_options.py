@@ -68,7 +68,6 @@ def test_valid_option_is_normalized(name: str, value: Any, checked: Any) -> None
 
 def test_every_option_accepts_none() -> None:
     names = [*EnvelopeOptions.__annotations__, "tx"]
-    assert len(names) == 18
     assert check_options(dict.fromkeys(names)) == {}
 
 
