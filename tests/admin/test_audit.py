@@ -123,6 +123,7 @@ async def test_interrupted_bulk_action_records_its_progress(make_runtime: MakeRu
         assert (finished.runs, finished.reason) == (1, "stopped early")
 
 
+@pytest.mark.slow
 async def test_entries_contain_no_payload_data(make_runtime: MakeRuntime) -> None:
     async with make_runtime(mail).client() as runtime:
         run = await mail.options(idempotency_key=EMAIL, tags=[EMAIL]).dispatch(EMAIL)
@@ -220,6 +221,7 @@ async def test_workers_delete_entries_after_a_year(make_runtime: MakeRuntime) ->
         assert await audit_entries(runtime) == [("new", "it")]
 
 
+@pytest.mark.slow
 def test_principal_reaches_the_history_from_synchronous_code(sqlite_url: str) -> None:
     async def change_run() -> list[tuple[str, str | None]]:
         runs = runtime.runs

@@ -42,6 +42,7 @@ def small_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bulk, "MAX_REPORTED_FAILURES", 3)
 
 
+@pytest.mark.slow
 async def test_cancels_all_runs_that_match_a_filter(make_runtime: MakeRuntime) -> None:
     progress: list[tuple[int, int]] = []
     events: list[str] = []
@@ -86,6 +87,7 @@ async def test_deletes_finished_runs_and_waiting_runs_only_on_request(make_runti
         await running.cancel()
 
 
+@pytest.mark.slow
 async def test_cancels_running_runs_and_notifies_waiters(make_runtime: MakeRuntime) -> None:
     async with make_runtime(many, queues={"many": 2}) as runtime:
         handles = [await many.dispatch(Work(n=60)) for _ in range(4)]
@@ -190,6 +192,7 @@ async def test_reschedule_skips_blocked_runs(make_runtime: MakeRuntime) -> None:
         assert (await blocked.run()).is_blocked
 
 
+@pytest.mark.slow
 async def test_retry_fails_if_the_unique_key_is_held(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(many)
     async with runtime.client():
@@ -201,6 +204,7 @@ async def test_retry_fails_if_the_unique_key_is_held(make_runtime: MakeRuntime) 
         assert all(holder in reason for _, reason in result.failed)
 
 
+@pytest.mark.slow
 async def test_skips_runs_that_change_concurrently(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(many)
     other = make_runtime(many)
@@ -283,6 +287,7 @@ async def test_rejects_invalid_arguments(make_runtime: MakeRuntime, arguments: A
         assert (await runtime.runs.cancel_many(everything=True)).done == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "arguments", "expected"),
     [
@@ -350,6 +355,7 @@ async def test_pause_after_a_slow_group_is_capped(make_runtime: MakeRuntime, mon
         assert (await runtime.runs.cancel_many(queue="many")).done == 8
 
 
+@pytest.mark.slow
 async def test_job_queue_and_tenant_accept_sequences(every_url: str) -> None:
     async with aj.Runtime(store=every_url, jobs=[many]).client() as runtime:
         for tenant in ("a", "b", "c"):

@@ -57,6 +57,7 @@ async def assert_kept(harness: JobHarness, state: aj.RunState, count: int) -> No
             await runtime.runs.delete(run.id)
 
 
+@pytest.mark.slow
 async def test_children_are_kept_until_their_parent_succeeds(harness: JobHarness) -> None:
     runs = harness.runtime.runs
     outages.append("down")
@@ -97,7 +98,7 @@ async def test_key_reaches_the_last_replay(harness: JobHarness, monkeypatch: pyt
     assert not list(await runs.list())
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 async def test_members_are_kept_until_the_callback_succeeds(harness: JobHarness) -> None:
     runtime = harness.runtime
     outages.append("down")

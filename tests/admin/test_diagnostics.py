@@ -28,6 +28,7 @@ async def wait(payload: Work) -> int:
     return payload.n
 
 
+@pytest.mark.slow
 async def test_explains_a_busy_queue(make_runtime: MakeRuntime) -> None:
     async with make_runtime(wait, queues={"waiting": 1}) as runtime:
         first = await wait.dispatch(Work(n=60))

@@ -104,6 +104,7 @@ async def test_snapshot_query_count_is_independent_of_run_count(stores: Stores, 
     assert query_counts == [8, 8]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "queue", "workers", "status", "expected"),
     [
@@ -198,6 +199,7 @@ def test_explains_a_running_run(run: Run, changes: Any, workers: list[WorkerInfo
     assert (actual, expected in reasons) == (status, True), (actual, reasons)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "changes", "expected"),
     [

@@ -41,6 +41,7 @@ def test_lists_every_source_of_a_wait(run: Run) -> None:
     assert "for the message 'paid' or the message 'void' or run r1 to finish." in reasons
 
 
+@pytest.mark.slow
 def test_bounds_the_number_of_branches(run: Run) -> None:
     _, reasons = explain_journal(run, *(replace(SLEEP, branch=f"1.{index}/") for index in range(5000)))
     assert reasons.count("It is sleeping") == 10
@@ -123,6 +124,7 @@ async def test_suggested_replay_starts_a_compensated_run_over(make_runtime: Make
         assert await handle.result(timeout=60) == [1, 2]
 
 
+@pytest.mark.slow
 async def test_waiting_runs_can_be_selected_by_whether_they_have_a_journal(every_url: str) -> None:
     @aj.job("test:approve")
     async def approve(ctx: aj.DurableContext) -> None:

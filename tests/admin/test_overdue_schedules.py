@@ -48,6 +48,7 @@ async def test_worker_reports_an_overdue_schedule_of_another_application(make_ru
         await measured.until(lambda: measured.total("actorjobs.schedule.overdue") >= 420)
 
 
+@pytest.mark.slow
 async def test_schedules_outside_their_bounds_are_healthy(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
     abandoned = aj.Schedule("abandoned", job=report, every=60, end_at=clock.now() + timedelta(hours=1))

@@ -515,6 +515,7 @@ async def test_tenant_and_policy_limit_what_is_erased(make_runtime: MakeRuntime)
         assert len(await runtime.runs.list()) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("where", "options"),
     [

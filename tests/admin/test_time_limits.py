@@ -15,7 +15,7 @@ async def renew(ctx: aj.DurableContext) -> None:
     await ctx.wait_for("paid")
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("durable", [False, True])
 async def test_max_elapsed_counts_only_the_time_spent_retrying(every_url: str, durable: bool) -> None:
     calls = 0
@@ -81,6 +81,7 @@ async def test_chain_that_starts_after_the_deadline_of_a_later_link_is_rejected(
         await aj.chain(remind.options(delay=59).step(), renew.step()).dispatch()
 
 
+@pytest.mark.slow
 async def test_replay_of_a_canceled_run_keeps_its_due_time(every_url: str) -> None:
     async with JobHarness(remind, store=every_url) as harness:
         runs = harness.runtime.runs

@@ -107,6 +107,7 @@ def test_dispatch_from_file_reports_the_runs_before_an_error(
     assert cli.json("dispatch", "mail:welcome", "--file", "emails.jsonl", status=1) == {"accepted": 1, "rejected": []}
 
 
+@pytest.mark.slow
 def test_queues_list_shows_the_effective_concurrency(shell: Shell, cli: Cli) -> None:
     def concurrency() -> list[str]:
         [row] = [line for line in cli("queues", "list")[1].splitlines() if "emails" in line]

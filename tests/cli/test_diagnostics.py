@@ -56,6 +56,7 @@ OTHER = """
 """
 
 
+@pytest.mark.slow
 def test_check_against_pending(shell: Shell, cli: Cli) -> None:
     (shell.directory / "other.py").write_text(textwrap.dedent(OTHER), encoding="utf-8")
     ids = [dispatch_mail(cli, payload='{"email": "canary-value"}') for _ in range(5)]
@@ -389,6 +390,7 @@ def findings(cli: Cli, *options: str, status: int = 0) -> dict[str, list[dict[st
     return by_check
 
 
+@pytest.mark.slow
 def test_doctor_finds_no_errors_in_a_healthy_store(cli: Cli) -> None:
     assert cli("db", "upgrade")[0] == 0
     by_check = findings(cli)

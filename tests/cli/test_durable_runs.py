@@ -64,6 +64,7 @@ def run_id(app: None, cli: Cli) -> str:
     return asyncio.run(start())
 
 
+@pytest.mark.slow
 def test_logs_prints_redacted_and_escaped_lines(cli: Cli, run_id: str) -> None:
     [line] = cli.json("runs", "logs", run_id[-12:])
     assert (line["attempt"], line["message"]) == (1, f"signing in with {REDACTED}\n\x1b[31m")
@@ -126,6 +127,7 @@ def test_show_omits_successful_steps_first(cli: Cli, run_id: str) -> None:
     assert "1 more step not shown" in cli("runs", "show", run_id, "--limit", "3")[1]
 
 
+@pytest.mark.slow
 def test_send_addresses_a_run_by_its_key(cli: Cli, run_id: str) -> None:
     message = ("approval", '{"amount": 5}')
     assert cli("runs", "send", "order-7", *message, "--job", "shop:order")[1] == f"Sent the message to run {run_id}.\n"

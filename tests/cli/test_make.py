@@ -117,6 +117,7 @@ def test_generated_test_detects_a_broken_job(shell: Shell, cli: Cli) -> None:
         run_pytest(shell.directory)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("directory", ["shop_app/jobs", "src/warehouse_of_many_goods/background/jobs", "."])
 def test_generated_code_passes_ruff(cli: Cli, shell: Shell, directory: str) -> None:
     for name in ("reports:generate", "SendWelcomeEmailToNewCustomersOfOurShop", MAX_LENGTH_NAME, "a:b"):
@@ -249,6 +250,7 @@ def test_rejects_a_symlink_that_leaves_the_project(
     assert list(outside.iterdir()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [

@@ -13,6 +13,7 @@ from tests.cli.conftest import Cli
 WHERE = ("--where", "payload.email=ada@example.com")
 
 
+@pytest.mark.slow
 def test_finds_and_exports_a_data_subject_and_erases_only_with_yes(cli: Cli) -> None:
     for email in ("ada@example.com", "nada@example.com"):
         assert cli("dispatch", "mail:welcome", json.dumps({"email": email}))[0] == 0

@@ -61,6 +61,7 @@ asyncio.run(store_schedules())
 """
 
 
+@pytest.mark.slow
 def test_list_shows_the_tenant_and_delete_protects_declared_schedules(shell: Shell, cli: Cli) -> None:
     with (shell.directory / "shop.py").open("a", encoding="utf-8") as app:
         app.write(TENANT_SCHEDULES)

@@ -120,7 +120,7 @@ def test_burst_rescues_a_run_from_another_host(shell: Shell, cli: Cli) -> None:
     assert cli.json("runs", "show", run_id)["run"]["state"] == "succeeded"
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "kind", "status"),
     [

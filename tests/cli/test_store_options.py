@@ -30,6 +30,7 @@ def test_every_command_with_an_application_has_both_options() -> None:
     assert {"worker", "dispatch", "dashboard", "doctor", "upgrade", "tail", "cancel", "celery"} <= set(checked)
 
 
+@pytest.mark.slow
 def test_store_overrides_every_other_source(cli: Cli, shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     (shell.directory / "other.py").write_text(PINNED)
     monkeypatch.setenv("ACTORJOBS_STORE_URL_FILE", "missing")
@@ -54,6 +55,7 @@ def test_store_reaches_spawned_worker_processes(cli: Cli, shell: Shell) -> None:
     assert "code.db" not in database_files(shell)
 
 
+@pytest.mark.slow
 def test_env_file_reaches_the_application(cli: Cli, shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("ACTORJOBS_APP")
     (shell.directory / "other.py").write_text("import os\n" + PINNED.replace("'sqlite:///code.db'", "os.environ['DB']"))
@@ -119,7 +121,7 @@ def test_broker_without_a_store_is_refused(
     assert database_files(shell) == []
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_worker_with_a_broker_and_no_store_exits(shell: Shell, processes: int) -> None:
     result = shell("worker", f"--processes={processes}", ACTORJOBS_BROKER_URL=BROKER)

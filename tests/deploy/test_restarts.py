@@ -90,6 +90,7 @@ class Service:
         return re.findall(rf"^{key}=(.*)$", self._text, flags=re.MULTILINE)
 
 
+@pytest.mark.slow
 @requires_linux
 @pytest.mark.system
 async def test_restarted_unit_takes_over_and_deletes_other_temporary_files(tmp_path: Path) -> None:
@@ -121,6 +122,7 @@ async def test_supervised_worker_takes_over(tmp_path: Path) -> None:
             assert await run.result(timeout=TIMEOUT_SECONDS) == 2
 
 
+@pytest.mark.slow
 def test_images_use_the_temporary_directory_that_the_deployments_mount() -> None:
     for dockerfile in [(DEPLOY / "Dockerfile").read_text(encoding="utf-8"), *documented("dockerfile", "FROM")]:
         assert "TMPDIR" not in dockerfile
@@ -128,6 +130,7 @@ def test_images_use_the_temporary_directory_that_the_deployments_mount() -> None
         assert set(re.findall(r"^ENTRYPOINT (.*)", dockerfile, flags=re.MULTILINE)) <= {'["actorjobs"]'}
 
 
+@pytest.mark.slow
 def test_docker_commands_keep_the_lock_file() -> None:
     """A restarted container keeps its host name, its writable layer and its volumes, but not a tmpfs."""
     commands = documented("bash", "docker run")
@@ -139,6 +142,7 @@ def test_docker_commands_keep_the_lock_file() -> None:
         assert "--read-only" not in options or "--volume /tmp" in options
 
 
+@pytest.mark.slow
 def test_compose_services_keep_the_lock_file() -> None:
     """Compose merges the volumes of an override file by their target, so the base file's /tmp remains."""
     base = yaml.safe_load(COMPOSE.read_text(encoding="utf-8"))["services"]
@@ -165,6 +169,7 @@ def test_pods_keep_the_lock_file(name: str) -> None:
     assert "TMPDIR" not in str(container)
 
 
+@pytest.mark.slow
 def test_kustomizations_keep_the_temporary_directory() -> None:
     shipped = (DEPLOY / "kubernetes" / "kustomization.yaml").read_text(encoding="utf-8")
     for kustomization in [shipped, *documented("yaml", "# kustomization.yaml")]:

@@ -110,6 +110,7 @@ def perform(page: str, directory: Path, *, seconds: float, **variables: str) -> 
         pytest.fail(output, pytrace=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES)
 def test_every_inline_command_is_valid(page: str) -> None:
     for code in inline_code_of((ROOT / page).read_text(encoding="utf-8")):

@@ -24,11 +24,13 @@ def test_every_public_name_is_in_the_reference() -> None:
     assert {f"actorjobs.{name}" for name in aj.__all__} - set(NAMES) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in NAMES if name != DJANGO_BACKEND])
 def test_reference_entry_has_docstrings(name: str) -> None:
     check_docstrings(name)
 
 
+@pytest.mark.slow
 def test_django_backend_has_docstrings() -> None:
     """Use a subprocess, because the import needs Django's settings and installs global hooks."""
     code = f"""

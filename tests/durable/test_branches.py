@@ -28,6 +28,7 @@ from tests.durable.effects import (
 # ctx.gather
 
 
+@pytest.mark.slow
 async def test_branches_continue_while_another_sleeps(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> list[str]:
         async def sleeps() -> str:
@@ -59,6 +60,7 @@ async def test_sleeping_branches_keep_their_own_entries(every_url: str) -> None:
     assert done == ["step bob", "job bob", "step ada", "job ada"]
 
 
+@pytest.mark.slow
 async def test_failed_step_does_not_cut_off_or_repeat_a_concurrent_step(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> list[str]:
         return list(await ctx.gather(ctx.step("charge", do_slowly, "charge"), ctx.step("mail", flaky, "mail", 2)))
@@ -93,6 +95,7 @@ async def test_all_branches_finish_before_the_first_error_in_argument_order_is_r
     assert (finished.error.message, done) == ("Step 'a' failed after 1 try: Declined.", ["b", "a", "c"])
 
 
+@pytest.mark.slow
 async def test_failures_caught_in_nested_branches_are_raised_again_on_resume(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def branch() -> None:
@@ -108,6 +111,7 @@ async def test_failures_caught_in_nested_branches_are_raised_again_on_resume(sql
     assert (finished.outcomes, done) == (["suspended", "suspended", "succeeded"], ["a", "b", "notify"])
 
 
+@pytest.mark.slow
 async def test_retry_reopens_the_failed_step_of_every_branch(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.gather(ctx.step("a", flaky, "a"), ctx.step("b", flaky, "b"), ctx.step("c", do_slowly, "c"))
@@ -247,6 +251,7 @@ async def test_step_finishes_although_the_library_cancels_its_task(sqlite_url: s
     assert (finished.run.state, done) == ("succeeded", ["broken", "charge", "after"])
 
 
+@pytest.mark.slow
 async def test_cancellation_reaches_the_handler_through_the_library(sqlite_url: str) -> None:
     @aj.job("durable:job")
     async def job(ctx: aj.DurableContext) -> None:
@@ -266,6 +271,7 @@ async def test_cancellation_reaches_the_handler_through_the_library(sqlite_url: 
         assert ((await handle.run()).state, done) == ("canceled", ["clean up"])
 
 
+@pytest.mark.slow
 async def test_library_that_swallows_the_suspension_runs_no_further_steps(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async with ctx.branches() as group:
@@ -281,6 +287,7 @@ async def test_library_that_swallows_the_suspension_runs_no_further_steps(sqlite
     assert (finished.run.state, sorted(done)) == ("succeeded", ["a 2", "b 2"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "advice"), [("bypass", "use ctx.branches()"), ("outlive", "Await all tasks inside the block")]
 )

@@ -35,7 +35,7 @@ async def cancel_after(seconds: float, url: str, handler: Any, **options: Any) -
         return await report(handle.id)
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["sleep", "short sleep", "message", "run", "backoff", "snooze"])
 async def test_cancellation_ends_the_current_wait_and_compensation_is_durable(every_url: str, operation: str) -> None:
     def fail(error: Exception) -> None:
@@ -79,6 +79,7 @@ async def test_running_step_finishes_before_the_cancellation_is_raised(every_url
     assert finished.states == {"create": "done", "use": "canceled", "delete": "done"}
 
 
+@pytest.mark.slow
 async def test_run_succeeds_if_it_is_canceled_during_its_last_step(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> str:
         return await ctx.step("ship", do_slowly, "ship")
@@ -86,6 +87,7 @@ async def test_run_succeeds_if_it_is_canceled_during_its_last_step(sqlite_url: s
     assert (await cancel_after(1, sqlite_url, handler)).run.result == "ship"
 
 
+@pytest.mark.slow
 async def test_except_exception_does_not_catch_a_cancellation(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         with suppress(Exception):
@@ -206,6 +208,7 @@ async def test_resumed_run_finishes_the_sleep_that_was_canceled(every_url: str, 
         assert ((await runs.get(resumed.id)).state, done) == ("succeeded", ["charge", "ship"])
 
 
+@pytest.mark.slow
 async def test_cancel_inside_a_step_is_raised_as_run_canceled(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:
@@ -222,7 +225,7 @@ async def test_cancel_inside_a_step_is_raised_as_run_canceled(sqlite_url: str) -
 # Deadlines
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["sleep", "message", "steps"])
 async def test_deadline_cancels_the_run_and_lets_it_compensate(every_url: str, operation: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
@@ -244,6 +247,7 @@ async def test_deadline_cancels_the_run_and_lets_it_compensate(every_url: str, o
     assert (finished.run.state, done) == ("canceled", [*parts, f"{seconds} s: The run has exceeded its deadline."])
 
 
+@pytest.mark.slow
 async def test_deadline_is_measured_from_the_dispatch(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("charge", do, "charge")

@@ -95,7 +95,7 @@ async def advance_days(clock: aj.VirtualClock, count: int) -> None:
 # --- waiting for a run ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ending", "expected"),
     [
@@ -206,6 +206,7 @@ async def test_wake_up_does_not_query_each_unfinished_child(runtime: aj.Runtime,
     assert counts[1] <= counts[0] + 4  # The number of polls varies.
 
 
+@pytest.mark.slow
 async def test_two_branches_can_wait_for_one_unique_run(every_url: str, clock: aj.VirtualClock) -> None:
     @aj.job("children:reindex", unique=aj.Unique())
     async def reindex(customer: int) -> int:
@@ -279,6 +280,7 @@ async def test_parent_receives_any_result_that_its_child_may_return(
         assert (await run.run()).result is True
 
 
+@pytest.mark.slow
 async def test_child_has_same_key_in_a_replay_and_keeps_its_secrets(sqlite_url: str, clock: aj.VirtualClock) -> None:
     @aj.job("children:card")
     async def card(ctx: aj.JobContext) -> Card:
@@ -332,6 +334,7 @@ async def test_waiting_for_batch_suggests_after_option(runtime: aj.Runtime, cloc
     assert ((await run.run()).result, done) == ("last", ["row", "last"])
 
 
+@pytest.mark.slow
 async def test_policy_applies_to_awaited_runs(sqlite_url: str, clock: aj.VirtualClock) -> None:
     async def parent(ctx: aj.DurableContext) -> str:
         return await ctx.wait_for(secret)
@@ -368,6 +371,7 @@ async def test_sweep_keeps_the_wake_ups_of_another_namespace(
     assert (await run.run()).result == "canceled"
 
 
+@pytest.mark.slow
 async def test_child_that_finishes_while_the_wait_commits_needs_no_sweep(
     every_url: str, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -535,6 +539,7 @@ async def relay(label: str) -> None:
     await work.options(delay=100).dispatch(label)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("force", [False, True], ids=["cancel", "force"])
 async def test_second_cancel_with_children_spares_the_runs_of_a_compensation(
     sqlite_url: str, clock: aj.VirtualClock, force: bool
@@ -560,6 +565,7 @@ async def test_second_cancel_with_children_spares_the_runs_of_a_compensation(
     assert sorted(done) == [relay.name, work.name]
 
 
+@pytest.mark.slow
 async def test_nothing_is_canceled_if_policy_protects_a_child(sqlite_url: str, clock: aj.VirtualClock) -> None:
     class ProtectWork:
         def allows(self, access: aj.types.Access) -> bool:

@@ -15,6 +15,7 @@ from tests.durable.effects import DAY, Declined, define, do, do_slowly, done, fl
 from tests.durable.test_cancellation import cancel_after
 
 
+@pytest.mark.slow
 async def test_identical_dispatches_after_a_checkpoint_are_not_dropped(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def pages() -> None:
@@ -47,6 +48,7 @@ async def test_cancellation_does_not_skip_the_compensation_for_a_failure(sqlite_
     assert done == ["ship", "refund", "refund"]
 
 
+@pytest.mark.slow
 async def test_cancellation_stops_a_fallback(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:
@@ -59,6 +61,7 @@ async def test_cancellation_stops_a_fallback(sqlite_url: str) -> None:
     assert (finished.run.state, done) == ("canceled", ["all", "ada"])
 
 
+@pytest.mark.slow
 async def test_shielded_step_runs_before_the_cancellation_is_raised(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:
@@ -83,6 +86,7 @@ async def test_handled_cancel_of_a_step_does_not_hide_a_cancellation(sqlite_url:
     assert (finished.run.state, done) == ("canceled", ["offer"])
 
 
+@pytest.mark.slow
 async def test_no_step_starts_after_a_cancellation_in_the_backoff_of_the_run(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("reserve", do, "reserve")
@@ -109,6 +113,7 @@ async def test_gather_raises_the_error_of_a_failed_compensation(sqlite_url: str)
     assert (finished.run.state, finished.error.name) == ("dead_lettered", "StepFailed")
 
 
+@pytest.mark.slow
 async def test_compensated_error_is_not_retried_when_it_is_wrapped(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:
@@ -136,7 +141,7 @@ def sleep_that_is_not_awaited(ctx: aj.DurableContext) -> None:
     _ = ctx.sleep("trial", DAY)
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "handler", [timeout_around_a_suspension, session_without_a_connection, sleep_that_is_not_awaited]
 )
@@ -167,6 +172,7 @@ async def test_operation_without_await_is_refused(sqlite_url: str, operation: st
     assert "never awaited" in finished.error.message
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 async def test_operation_that_an_error_has_discarded_does_not_prevent_compensation(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
@@ -207,6 +213,7 @@ async def test_retry_leaves_the_siblings_of_a_compensated_branch_canceled(sqlite
         assert ((await handle.run()).state, done) == ("canceled", ["refund"] * 4)
 
 
+@pytest.mark.slow
 async def test_dispatch_from_a_thread_without_the_context_of_its_step_is_refused(sqlite_url: str) -> None:
     def handler(ctx: aj.DurableContext) -> None:
         def fan_out() -> None:

@@ -68,6 +68,7 @@ async def runtime(every_url: str, clock: aj.VirtualClock) -> AsyncGenerator[aj.R
         yield runtime
 
 
+@pytest.mark.slow
 async def test_each_generation_has_its_own_journal_and_children(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     run = await subscription.options(idempotency_key="k").dispatch(3)
     await clock.advance(days=1, hours=1)
@@ -94,6 +95,7 @@ async def test_handler_in_child_process_can_continue(sqlite_url: str) -> None:
         assert await (await isolated.dispatch(Page(number=1))).result() == 3
 
 
+@pytest.mark.slow
 async def test_next_generation_gets_pending_messages_only(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     run = await counter.options(idempotency_key="k", delay=1).dispatch([])
     for number in (1, 2, 3):

@@ -32,6 +32,7 @@ from tests.durable.effects import (
 # Retries
 
 
+@pytest.mark.slow
 async def test_each_step_has_its_own_tries(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         for name in "abc":
@@ -58,6 +59,7 @@ async def test_step_options_override_the_retry_policy_of_the_job(sqlite_url: str
         assert ((await handle.run()).state, done) == ("dead_lettered", ["0 False", "1 False", "2 True"])
 
 
+@pytest.mark.slow
 async def test_uncaught_failure_dead_letters_the_run_with_the_original_traceback(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.wait_for("approval", str, timeout=3600)
@@ -69,7 +71,7 @@ async def test_uncaught_failure_dead_letters_the_run_with_the_original_traceback
     assert "in do_sync" in finished.error.stack
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "retry", "tries"),
     [
@@ -107,6 +109,7 @@ async def test_dispatch_from_a_failing_step_does_not_reset_its_tries(sqlite_url:
     assert (finished.run.state, done) == ("dead_lettered", ["alert 1", "alert 2", "alert 3"])
 
 
+@pytest.mark.slow
 async def test_error_between_steps_uses_the_attempts_of_the_run(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("charge", do, "charge")
@@ -116,6 +119,7 @@ async def test_error_between_steps_uses_the_attempts_of_the_run(sqlite_url: str)
     assert (finished.run.state, finished.outcomes, done) == ("dead_lettered", ["failed"] * 3, ["charge"])
 
 
+@pytest.mark.slow
 async def test_max_elapsed_between_steps_is_measured_from_the_last_operation(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.sleep("pause", DAY)
@@ -125,6 +129,7 @@ async def test_max_elapsed_between_steps_is_measured_from_the_last_operation(eve
     assert (finished.run.state, len(done)) == ("dead_lettered", 3)
 
 
+@pytest.mark.slow
 async def test_compensated_error_between_steps_is_not_retried(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("create", do, "create")
@@ -156,6 +161,7 @@ async def test_fallback_does_not_retry_the_failed_step_on_resume(every_url: str)
     assert finished.outcomes == ["failed", "failed", "suspended", "suspended", "succeeded"]
 
 
+@pytest.mark.slow
 async def test_caught_failure_is_the_same_in_every_attempt(every_url: str) -> None:
     errors: dict[str, Exception] = {
         "created at run time": type("NoSuchKey", (Declined,), {})("key"),
@@ -363,6 +369,7 @@ async def test_from_step_repeats_that_step_and_later_steps(
         assert ((await runs.get(resumed.id)).result, done[3:]) == ("ada", repeated)
 
 
+@pytest.mark.slow
 async def test_from_step_keeps_the_steps_of_other_branches(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.gather(ctx.step("first", do, "first"), ctx.step("second", do_slowly, "second"))

@@ -63,6 +63,7 @@ async def test_handler_cannot_react_to_a_suspension(sqlite_url: str, reaction: s
     assert (finished.run.result, finished.outcomes, done) == ("awake", ["suspended", "succeeded"], [])
 
 
+@pytest.mark.slow
 async def test_shutdown_repeats_only_the_step_that_it_cut_off(every_url: str) -> None:
     keys: list[str] = []
 
@@ -168,6 +169,7 @@ async def test_draining_suspends_a_run_in_a_short_sleep(sqlite_url: str, clock: 
         assert (await report(handle.id)).outcomes == ["suspended", "succeeded"]
 
 
+@pytest.mark.slow
 async def test_attempt_that_lost_its_lease_records_nothing_and_starts_no_step(every_url: str) -> None:
     exited = asyncio.Event()
 
@@ -208,6 +210,7 @@ async def test_forced_cancellation_cuts_off_a_step_and_skips_compensation(every_
     assert (finished.run.state, finished.states, done) == ("canceled", {"create": "done"}, ["create", "use"])
 
 
+@pytest.mark.slow
 async def test_forced_cancellation_does_not_wake_a_sleeping_run(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:

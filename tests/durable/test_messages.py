@@ -88,6 +88,7 @@ async def count_stored(runtime: aj.Runtime) -> int:
 # --- delivery ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_messages_arrive_in_order_and_once_per_key(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     run = await collect.options(delay=10).dispatch()
     await runtime.runs.send(run.id, "m", 1)
@@ -115,6 +116,7 @@ async def test_finished_run_rejects_new_messages_but_not_repeats(runtime: aj.Run
         await runtime.runs.send("unknown", "m")
 
 
+@pytest.mark.slow
 async def test_message_wakes_only_a_run_that_waits_for_its_name(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     run = await collect.dispatch(1, None)
     await clock.advance(hours=1)
@@ -180,6 +182,7 @@ async def test_concurrent_waits_each_receive_their_own_message(every_url: str, c
         assert (first, sorted(others)) == (0, [1, 2, 3])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause", [0, 60], ids=["together", "apart"])
 async def test_wait_any_records_the_first_message(runtime: aj.Runtime, clock: aj.VirtualClock, pause: int) -> None:
     run = await vote.options(delay=10).dispatch()
@@ -437,6 +440,7 @@ async def test_dead_letter_keeps_its_key_and_messages_for_a_retry(runtime: aj.Ru
     assert ((await run.run()).result, done) == ([1, 2], ["reserve", "ship"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_key", [False, True], ids=["by id", "by key"])
 async def test_messages_follow_a_replay(runtime: aj.Runtime, clock: aj.VirtualClock, by_key: bool) -> None:
     outages.add("reserve")
@@ -452,7 +456,7 @@ async def test_messages_follow_a_replay(runtime: aj.Runtime, clock: aj.VirtualCl
     assert ((await replay.run()).result, await inbox(runtime, run.id)) == ([1, 2], [])
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["retry", "replay"])
 @pytest.mark.parametrize(
     ("from_step", "repeated"), [("reserve", ["reserve", "ship"]), ("wait_for(m)", ["ship"]), ("ship", ["ship"])]
@@ -492,6 +496,7 @@ async def test_message_is_sent_only_if_transaction_commits(runtime: aj.Runtime, 
     assert (await run.run()).result == (await future.run()).result == [1, None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_key", [False, True], ids=["by id", "by key"])
 async def test_message_reaches_run_of_same_transaction(
     runtime: aj.Runtime, clock: aj.VirtualClock, by_key: bool
@@ -610,6 +615,7 @@ async def test_message_during_settlement_wakes_the_run(
     assert (finished.result, finished.attempt) == ([1], 2)
 
 
+@pytest.mark.slow
 async def test_cancellation_during_settlement_wakes_the_run(
     runtime: aj.Runtime, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

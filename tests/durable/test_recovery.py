@@ -315,7 +315,7 @@ async def reject_timeout(ctx: aj.DurableContext) -> None:
         raise Declined
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("handler", [wrap_failure, reject_timeout])
 async def test_no_retry_merely_replays_a_recorded_failure(sqlite_url: str, handler: Any) -> None:
     job = define(handler)
@@ -330,7 +330,7 @@ async def test_no_retry_merely_replays_a_recorded_failure(sqlite_url: str, handl
         assert (await run.run()).state == "succeeded"
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("bulk", [True, False])
 async def test_skipping_a_backoff_ends_no_sleep(every_url: str, bulk: bool) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
@@ -363,6 +363,7 @@ async def test_timeout_of_a_step_waits_for_a_shield(sqlite_url: str, hangs: bool
     assert (finished.run.state, finished.run.attempt, done) == (state, 1, ["transfer", "after"])
 
 
+@pytest.mark.slow
 async def test_step_in_a_task_that_is_never_awaited_is_refused(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         asyncio.ensure_future(ctx.step("mail", do, "mail"))  # noqa: RUF006
@@ -378,6 +379,7 @@ async def test_compensated_replay_is_not_deleted(harness: JobHarness) -> None:
         await harness.runtime.runs.delete(replay.id)
 
 
+@pytest.mark.slow
 async def test_sleep_after_a_failure_does_not_cause_empty_retries(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         with suppress(aj.StepFailed):
@@ -402,6 +404,7 @@ async def test_refund_after_the_except_block_forbids_a_retry(sqlite_url: str) ->
             await client.runs.retry(run.id)
 
 
+@pytest.mark.slow
 async def test_run_that_only_sent_an_alert_can_be_retried(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("charge", do, "charge")
@@ -452,7 +455,7 @@ async def test_cleanup_of_an_earlier_failure_does_not_exempt_a_step_from_cancell
         assert ((await run.run()).state, done.count("ship")) == ("canceled", 3)
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("keyed", [False, True])
 @pytest.mark.parametrize("method", ["step", "compensate"])
 async def test_only_a_later_compensation_forbids_the_retry_of_a_child(
@@ -477,7 +480,7 @@ async def test_only_a_later_compensation_forbids_the_retry_of_a_child(
         assert (earlier.state, later.state) == ("succeeded" if method == "step" else "dead_lettered", "succeeded")
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(("tries", "has_own_compensation"), [(1, False), (2, False), (1, True)])
 async def test_compensation_forbids_a_retry_in_a_sibling_branch(
     sqlite_url: str, tries: int, has_own_compensation: bool
@@ -532,6 +535,7 @@ async def test_explain_shows_how_to_repeat_a_caught_failure(sqlite_url: str, ale
         assert (await run.run()).state == "succeeded"
 
 
+@pytest.mark.slow
 async def test_compensation_that_returns_a_handle_is_advised_to_return_its_id(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.compensate("undo", pack.dispatch)

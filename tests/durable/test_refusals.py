@@ -346,6 +346,7 @@ async def test_step_cannot_take_the_name_of_a_dispatch(sqlite_url: str) -> None:
     assert "recorded as a dispatch but is now a step" in finished.error.message
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("handler_does_io")
 async def test_step_cannot_leave_its_transaction_open(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:

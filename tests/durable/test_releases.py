@@ -127,7 +127,7 @@ async def test_deadline_passes_an_added_step_of_a_def_handler(every_url: str) ->
     assert (finished.run.state, done) == ("canceled", ["audit", "room"])
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("body", [nothing, ADDED["wait"]], ids=["removed", "renamed"])
 async def test_cancellation_does_not_wait_for_a_removed_operation(sqlite_url: str, body: Operation) -> None:
     releases = Releases(sqlite_url)
@@ -145,7 +145,7 @@ async def test_added_step_that_fails_delays_the_compensation_until_a_retry(every
     assert ((await releases.deploy(handler, "retry")).run.state, effects()) == ("canceled", ["charge", "refund"])
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("body", [nothing, bug], ids=["fixed", "not fixed"])
 @pytest.mark.parametrize("added", ADDED)
 async def test_compensation_finishes_after_a_release(sqlite_url: str, added: str, body: Operation) -> None:
@@ -223,6 +223,7 @@ async def test_step_can_be_added_before_a_compensation(sqlite_url: str, added: s
     assert (finished.run.state, effects()) == ("succeeded", ["charge", "email", "text", "ship"])
 
 
+@pytest.mark.slow
 async def test_plain_handler_postpones_a_run_with_steps(every_url: str) -> None:
     async def plain() -> None:
         await do("plain")

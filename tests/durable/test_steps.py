@@ -44,6 +44,7 @@ class Approval(BaseModel):
 # Steps and names
 
 
+@pytest.mark.slow
 async def test_step_runs_once(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> str:
         paid = await ctx.step("charge", do, "charge")
@@ -77,6 +78,7 @@ async def test_every_attempt_sees_the_result_after_a_round_trip(sqlite_url: str)
     assert seen == [[Approval(by="ada"), Approval(by="bob"), [1, 2], "awaited"]] * 2
 
 
+@pytest.mark.slow
 async def test_class_based_job_is_durable(sqlite_url: str) -> None:
     class Fulfill(aj.DurableJob[Approval, str]):
         name = "durable:class"
@@ -92,6 +94,7 @@ async def test_class_based_job_is_durable(sqlite_url: str) -> None:
         assert ((await handle.run()).result, done) == ("ada", ["ada"])
 
 
+@pytest.mark.slow
 async def test_plain_context_has_no_operations(sqlite_url: str) -> None:
     async def handler(ctx: aj.JobContext) -> list[str]:
         return [name for name in ("step", "step_sync", "sleep", "wait_for", "gather") if hasattr(ctx, name)]
@@ -99,6 +102,7 @@ async def test_plain_context_has_no_operations(sqlite_url: str) -> None:
     assert (await run_to_completion(sqlite_url, handler)).run.result == []
 
 
+@pytest.mark.slow
 async def test_names_that_differ_in_case_accent_or_padding_are_distinct(every_url: str) -> None:
     names = ["a", "A", "á", "a ", "a/b#2(c)", "😀" * 200]
 
@@ -111,6 +115,7 @@ async def test_names_that_differ_in_case_accent_or_padding_are_distinct(every_ur
     assert (finished.run.state, done, list(finished.steps)[:-1]) == ("succeeded", names, names)
 
 
+@pytest.mark.slow
 async def test_order_of_steps_can_change_between_attempts(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> dict[str, str]:
         results = {name: await ctx.step(f"mail {name}", do, name) for name in ("ab" if ctx.attempt == 1 else "cba")}
@@ -169,7 +174,7 @@ async def test_idempotency_key_is_the_same_for_every_try_of_a_step(sqlite_url: s
     assert done == [deposit, deposit, balance, balance]
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "message"),
     [
@@ -261,6 +266,7 @@ async def test_release_can_remove_a_sleep_without_shortening_the_next(sqlite_url
     assert done == ["welcome"]
 
 
+@pytest.mark.slow
 async def test_renamed_step_runs_again_and_logs_a_warning(sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("greet" if ctx.attempt == 1 else "welcome", do, "greet")
@@ -338,6 +344,7 @@ async def test_check_pending_finds_steps_however_they_are_named(sqlite_url: str,
 # Checkpoints and polling
 
 
+@pytest.mark.slow
 async def test_step_resumes_from_its_checkpoint(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> list[Any]:
         async def load(source: str) -> None:
@@ -436,7 +443,7 @@ async def test_transaction_replaces_only_a_pending_entry_or_its_own(every_url: s
             assert not await store.journal.save_in(second.fence, entry, tx)
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.usefixtures("handler_does_io")
 @pytest.mark.parametrize("ending", ["rollback", "savepoint rollback", "close"])
 async def test_record_step_in_without_a_commit_fails_the_try(every_url: str, ending: str) -> None:
@@ -555,6 +562,7 @@ async def test_run_with_a_journal_is_not_replaced(every_url: str) -> None:
 # Sleeps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["date", "difference"])
 async def test_sleep_until_a_date(every_url: str, form: str) -> None:
     async def handler(ctx: aj.DurableContext) -> float:
@@ -598,6 +606,7 @@ async def test_sleep_does_not_count_toward_timeout_max_elapsed_or_expiry(every_u
     assert (finished.run.result, done.count("charge"), done.count("ship")) == ("ship", 1, 2)
 
 
+@pytest.mark.slow
 async def test_reschedule_ends_a_sleep(every_url: str) -> None:
     @aj.job("durable:job")
     async def job(ctx: aj.DurableContext) -> str:
@@ -612,6 +621,7 @@ async def test_reschedule_ends_a_sleep(every_url: str) -> None:
         assert (await handle.run()).result == "awake"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partition_key", ["", "4\x1f\x01"], ids=["current", "exempted by an earlier release"])
 async def test_rate_limit_applies_after_a_sleep(every_url: str, partition_key: str) -> None:
     async def handler(ctx: aj.DurableContext, seconds: int) -> None:
@@ -647,6 +657,7 @@ async def test_probe_that_sleeps_after_a_successful_step_closes_the_breaker(sqli
     assert done.count("up") == 20
 
 
+@pytest.mark.slow
 async def test_status_tells_what_a_suspended_run_is_waiting_for(every_url: str) -> None:
     @aj.job("durable:job")
     async def job(ctx: aj.DurableContext, status: str) -> None:
@@ -668,6 +679,7 @@ async def test_status_tells_what_a_suspended_run_is_waiting_for(every_url: str) 
             assert (await runs.explain(handle.id)).status == statuses[handle.id] == status
 
 
+@pytest.mark.slow
 async def test_step_keeps_its_return_type_if_a_parameter_type_is_undefined(sqlite_url: str) -> None:
     class Calendar:
         """A type that is not among the globals, like one under `TYPE_CHECKING`."""
@@ -681,6 +693,7 @@ async def test_step_keeps_its_return_type_if_a_parameter_type_is_undefined(sqlit
     assert (await run_to_completion(sqlite_url, handler)).run.result == 2030
 
 
+@pytest.mark.slow
 async def test_metadata_of_a_return_type_does_not_change_the_recorded_form(sqlite_url: str) -> None:
     async def download() -> Base64Bytes:
         return b"not Base64"

@@ -50,7 +50,7 @@ async def until_awaiting_message(run_id: str) -> None:
     await becomes(is_awaiting)
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 async def test_sync_handler_repeats_no_recorded_work(every_url: str, make_job: MakeJob, log: str) -> None:
     job = make_job(jobs.order)
     async with aj.Runtime(store=every_url, jobs=[job, jobs.mail]) as runtime:
@@ -94,7 +94,7 @@ async def test_sync_handler_cannot_catch_a_refusal(sqlite_url: str, make_job: Ma
     assert read(log) == ["before"] * len(mistakes)
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("until_when", "force", "effects"),
     [
@@ -132,7 +132,7 @@ async def test_shutdown_is_invisible_to_a_sync_handler(
     assert read(log) == ["create", *["use"] * uses, "publish", "delete"]
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 async def test_errors_do_not_show_the_secrets_of_steps_and_messages(
     sqlite_url: str, make_job: MakeJob, log: str
 ) -> None:

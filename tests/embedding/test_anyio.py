@@ -25,7 +25,7 @@ def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
     return run
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 def test_tasks_of_a_group_dispatch_and_wait(runtime: aj.Runtime, run: Callable[..., Any]) -> None:
     results: list[int] = []
 
@@ -85,6 +85,7 @@ def test_failing_sibling_task_closes_the_runtime_cleanly(runtime: aj.Runtime, ru
     run(open_and_exercise, runtime)
 
 
+@pytest.mark.slow
 def test_canceled_wait_does_not_cancel_the_run(runtime: aj.Runtime, run: Callable[..., Any]) -> None:
     async def main() -> None:
         async with runtime:

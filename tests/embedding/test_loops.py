@@ -35,7 +35,7 @@ def debugging() -> asyncio.AbstractEventLoop:
     return loop
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("make_loop", [asyncio.new_event_loop, debugging, uvloop, eager])
 def test_runtime_works_on_each_kind_of_loop(
     runtime: aj.Runtime, make_loop: Callable[[], asyncio.AbstractEventLoop]

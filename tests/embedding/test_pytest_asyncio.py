@@ -23,6 +23,7 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[aj.
         yield runtime
 
 
+@pytest.mark.slow
 async def test_function_scoped_runtime(opened: aj.Runtime) -> None:
     await exercise(opened)
 
@@ -36,6 +37,7 @@ class TestShared:
     async def test_first_use_of_the_shared_runtime(self, shared: aj.Runtime) -> None:
         await exercise(shared)
 
+    @pytest.mark.slow
     async def test_second_use_of_the_shared_runtime(self, shared: aj.Runtime) -> None:
         assert await (await double.dispatch(3)).result(timeout=60) == 6
 

@@ -90,6 +90,7 @@ async def fill_twice(clock: aj.VirtualClock, body: Callable[[int], Awaitable[obj
 # --- handler retries --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_compact", [False, True])
 async def test_retry_adds_only_new_runs(runtime: aj.Runtime, clock: aj.VirtualClock, is_compact: bool) -> None:
     async def rows(failures: int) -> None:
@@ -139,7 +140,7 @@ async def test_retry_links_new_runs_to_existing_runs(runtime: aj.Runtime, clock:
     assert sorted(done) == ["first", "last", "last", "more", "new"]
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("job", [work.options(idempotency_key="1"), once.options(delay=30), hourly])
 async def test_retry_skips_preexisting_runs(
     runtime: aj.Runtime, clock: aj.VirtualClock, job: aj.ArgsDispatchable[[str], None]
@@ -156,6 +157,7 @@ async def test_retry_skips_preexisting_runs(
     assert (info.state, info.total) == ("succeeded", 1)
 
 
+@pytest.mark.slow
 async def test_repeated_unique_work_is_not_lost(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def add(failures: int) -> None:
         async with runtime.batch("B") as batch:
@@ -223,6 +225,7 @@ async def test_snooze_inside_batch_block_keeps_batch_open(runtime: aj.Runtime, c
     ]
 
 
+@pytest.mark.slow
 async def test_a_member_adds_to_its_batch_once(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def add(failures: int) -> None:
         for label in "12":

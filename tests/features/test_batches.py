@@ -60,6 +60,7 @@ async def ended(runtime: aj.Runtime, batch: aj.types.Batch) -> aj.types.BatchInf
         return [info async for info in runtime.batches.events(batch.id)][-1]
 
 
+@pytest.mark.slow
 async def test_callbacks_start_when_all_have_succeeded(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         async with runtime.batch("sum", then=total.envelope(title="sum"), catch=alert, finally_=clean_up) as batch:

@@ -40,6 +40,7 @@ async def list_results(batch: aj.types.Batch) -> list[Any]:
     return [run.result async for run in batch.runs("succeeded")]
 
 
+@pytest.mark.slow
 async def test_only_the_last_link_is_a_result(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batch_module, "PAGE_SIZE", 2)
     async with aj.Runtime(jobs=[download, load], store=every_url) as runtime:
@@ -54,6 +55,7 @@ async def test_only_the_last_link_is_a_result(every_url: str, monkeypatch: pytes
         assert len([run async for run in batch.runs()]) == 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["download", "load"])
 @pytest.mark.parametrize("remedy", ["retry", "replay", "dispatch"])
 async def test_failed_chain_has_no_result_until_it_recovers(make_runtime: MakeRuntime, link: str, remedy: str) -> None:
@@ -74,6 +76,7 @@ async def test_failed_chain_has_no_result_until_it_recovers(make_runtime: MakeRu
         assert await list_results(batch) == [10]
 
 
+@pytest.mark.slow
 async def test_existing_run_takes_the_role_of_its_duplicate(make_runtime: MakeRuntime) -> None:
     keyed = download.options(idempotency_key="shared")
     other = download.options(idempotency_key="other")

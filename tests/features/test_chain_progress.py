@@ -49,6 +49,7 @@ async def until_reported(handle: aj.RunHandle[Any], **expected: Any) -> None:
     await becomes(is_reported)
 
 
+@pytest.mark.slow
 async def test_progress_follows_each_link(make_runtime: MakeRuntime) -> None:
     stages = Stages()
     async with make_runtime(stages.job):

@@ -60,6 +60,7 @@ async def add_one(n: int) -> int:
 JOBS = (fetch, resize, publish, join, fail, add_one)
 
 
+@pytest.mark.slow
 async def test_link_takes_missing_fields_from_previous_result(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         links = (fetch.step("a"), resize.step(width=800), publish.step(title="new"), join.step())
@@ -205,6 +206,7 @@ async def test_chain_never_continues_in_another_chain_with_the_same_key(
                 assert not (await fail.options(idempotency_key="order-7").dispatch("a")).existing
 
 
+@pytest.mark.slow
 async def test_keys_of_a_chain_expire_together(sqlite_url: str) -> None:
     async with JobHarness(add_one, store=sqlite_url) as harness:
         for n in (1, 5):

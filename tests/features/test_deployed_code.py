@@ -57,6 +57,7 @@ async def summarize(runtime: aj.Runtime) -> list[tuple[Any, ...]]:
     return [(run.state, run.attempt, run.max_attempts, run.timeout) for run in reversed(list(runs))]
 
 
+@pytest.mark.slow
 async def test_raised_timeout_rescues_retries_and_replays(deploy: Deploy, clock: aj.VirtualClock) -> None:
     async with deploy(timeout=5, retry=retry(1)) as old:
         first, second = [await dispatch(old, 10) for _ in range(2)]
@@ -76,7 +77,7 @@ SENDERS: dict[str, Callable[[aj.Runtime], Awaitable[object]]] = {
 }
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("sender", SENDERS)
 async def test_options_of_the_sender_are_not_overrides(deploy: Deploy, clock: aj.VirtualClock, sender: str) -> None:
     async with deploy(aj.JobDefaults(timeout=90, retry=retry(9)), timeout=60).client() as old:
@@ -86,6 +87,7 @@ async def test_options_of_the_sender_are_not_overrides(deploy: Deploy, clock: aj
         assert await summarize(new) == [("dead_lettered", 2, 2, 5)]
 
 
+@pytest.mark.slow
 async def test_overrides_outlast_a_deploy_and_a_replay(deploy: Deploy, clock: aj.VirtualClock) -> None:
     async with deploy(timeout=5, retry=retry(2)).client() as old:
         handle = await dispatch(old, 10, timeout=5, retry=retry(2))
@@ -98,6 +100,7 @@ async def test_overrides_outlast_a_deploy_and_a_replay(deploy: Deploy, clock: aj
         assert await summarize(new) == [("dead_lettered", 3, 3, 5), ("dead_lettered", 2, 2, 5)]
 
 
+@pytest.mark.slow
 async def test_next_generation_has_the_new_timeout(sqlite_url: str, clock: aj.VirtualClock) -> None:
     async def handler(payload: Report, ctx: aj.DurableContext) -> None:
         await ctx.step("build", clock.sleep, payload.seconds)
@@ -114,6 +117,7 @@ async def test_next_generation_has_the_new_timeout(sqlite_url: str, clock: aj.Vi
     assert (run.state, run.generation, run.timeout) == ("succeeded", 2, None)
 
 
+@pytest.mark.slow
 async def test_endless_run_moves_to_another_queue_by_a_replay(sqlite_url: str, clock: aj.VirtualClock) -> None:
     billed: list[tuple[float, str]] = []
 
@@ -167,6 +171,7 @@ async def test_retired_queue_is_reported_and_avoided_by_replays(deploy: Deploy) 
         assert not (await new.check_pending()).incompatible
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2], ids=["single insert", "bulk insert"])
 async def test_expiry_counts_from_the_scheduled_time(deploy: Deploy, clock: aj.VirtualClock, count: int) -> None:
     def at(seconds: float) -> Any:
@@ -184,6 +189,7 @@ async def test_expiry_counts_from_the_scheduled_time(deploy: Deploy, clock: aj.V
         assert (await handle.run()).expires_at == at(60)
 
 
+@pytest.mark.slow
 async def test_jitter_does_not_use_up_the_expiry(deploy: Deploy, clock: aj.VirtualClock) -> None:
     async with deploy(expires_in=1) as runtime:
         await put_schedule(runtime, jitter=HOUR / 2)
@@ -191,6 +197,7 @@ async def test_jitter_does_not_use_up_the_expiry(deploy: Deploy, clock: aj.Virtu
         assert await summarize(runtime) == [("succeeded", 1, 5, None)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_batch", [False, True])
 async def test_run_is_retained_until_its_key_expires(deploy: Deploy, clock: aj.VirtualClock, in_batch: bool) -> None:
     options: dict[str, Any] = {"idempotency_key": "invoice-7", "key_expires_in": timedelta(days=30)}
@@ -209,7 +216,7 @@ async def test_run_is_retained_until_its_key_expires(deploy: Deploy, clock: aj.V
         assert await summarize(runtime) == []
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("sender", SENDERS)
 async def test_job_turns_off_the_default_time_limits(deploy: Deploy, clock: aj.VirtualClock, sender: str) -> None:
     async with deploy(aj.JobDefaults(timeout=5, expires_in=60), timeout=None, expires_in=None) as runtime:
@@ -227,6 +234,7 @@ async def test_none_in_a_dispatch_keeps_the_default_time_limits(deploy: Deploy, 
     assert (run.timeout, run.expires_at) == (5, run.inserted_at + timedelta(seconds=60))
 
 
+@pytest.mark.slow
 async def test_job_class_turns_off_the_default_time_limits(sqlite_url: str, clock: aj.VirtualClock) -> None:
     class Limited(aj.Job[Report, None]):
         name = "limited"

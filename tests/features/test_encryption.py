@@ -142,6 +142,7 @@ async def use_all_features(runtime: aj.Runtime, clock: aj.VirtualClock) -> aj.Ru
     return waiting
 
 
+@pytest.mark.slow
 async def test_all_features_work_without_storing_plaintext(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     waiting = await use_all_features(runtime, clock)
     await runtime.runs.send(waiting.id, "approval", f"by {EMAIL}")
@@ -179,6 +180,7 @@ async def test_search_matches_plaintext_fields_but_not_ciphertext(with_keys: Ope
             assert not len(await runtime.runs.list(search=word))
 
 
+@pytest.mark.slow
 async def test_keys_are_rotated(
     with_keys: OpenRuntime, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -229,6 +231,7 @@ async def test_step_checkpoints_and_messages_are_encrypted_and_rotated(
         assert not await is_stored(runtime, EMAIL)
 
 
+@pytest.mark.slow
 async def test_unencrypted_parent_stores_no_copy_of_child_result(
     with_keys: OpenRuntime, clock: aj.VirtualClock
 ) -> None:
@@ -328,6 +331,7 @@ async def test_privacy_finds_and_erases_encrypted_data(with_keys: OpenRuntime, c
         assert (seen[-1], await is_stored(runtime, EMAIL)) == ("grace@example.com", False)
 
 
+@pytest.mark.slow
 async def test_many_runs_share_their_meta(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     await runtime.dispatch_many(
         order.options(meta={"of": EMAIL}).envelopes([{"order_id": number, "email": "x"} for number in (1, 2)])
@@ -336,6 +340,7 @@ async def test_many_runs_share_their_meta(runtime: aj.Runtime, clock: aj.Virtual
     assert seen == [("x", EMAIL)] * 2
 
 
+@pytest.mark.slow
 async def test_payload_copied_from_another_run_is_dead_lettered(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     await mail.options(delay=3600).dispatch(EMAIL)
     run = await mail.options(delay=5).dispatch("other")

@@ -111,6 +111,7 @@ async def test_complete_in_works_on_every_server(any_url: str) -> None:
     await check_complete_in(any_url)
 
 
+@pytest.mark.slow
 async def test_a_lost_run_cannot_be_completed(sqlite_url: str) -> None:
     """Another worker now owns the run, so the transaction must not be committed."""
     errors: list[str] = []

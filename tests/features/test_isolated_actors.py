@@ -42,6 +42,7 @@ async def call(action: str = "", job: Any = generate) -> int:
     return await (await job.dispatch(action)).result(timeout=90)
 
 
+@pytest.mark.slow
 async def test_each_actor_starts_once_in_its_own_process(every_url: str) -> None:
     served = [generate, generate_async, jobs.InClass]
     async with aj.Runtime(store=every_url, jobs=served, queues=isolated(concurrency=2)):

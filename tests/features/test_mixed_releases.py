@@ -72,6 +72,7 @@ async def test_new_parameter_of_an_isolated_handler(make_runtime: MakeRuntime) -
         await becomes(is_postponed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unique", [False, aj.Unique()])
 async def test_link_is_not_upcast_after_an_older_worker_unblocks_it(
     make_runtime: MakeRuntime, clock: aj.VirtualClock, unique: Any
@@ -127,6 +128,7 @@ async def test_check_reports_an_older_result(make_runtime: MakeRuntime, clock: a
     assert group.reason.startswith("older result")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sealed", [True, False])
 @pytest.mark.parametrize(
     "changes", [("", "optional", ""), ("", CHANGES[-1], CHANGES[-1]), ("value", "", "value", "value")]

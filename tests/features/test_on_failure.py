@@ -65,6 +65,7 @@ async def test_callback_reads_the_failed_run(every_url: str, encryption: aj.Keys
             assert callback.payload == {"run_id": handle.id, "job": "orders:charge"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["in_thread", "in_child", "in_child_thread"])
 async def test_every_kind_of_handler_can_be_a_callback(make_runtime: MakeRuntime, kind: str) -> None:
     charge = aj.job("orders:charge", on_failure=getattr(failing_jobs, kind))(decline)
@@ -184,6 +185,7 @@ async def test_payload_is_upcast_only_by_its_own_job(url: str, clock: aj.Virtual
     assert seen == [{"cents": 500}, aj.InvalidOption, aj.InvalidOption]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("rescuer_has_job", [True, False], ids=["with the job", "without the job"])
 async def test_callback_follows_a_poison_run(sqlite_url: str, rescuer_has_job: bool) -> None:
     reports = Reports()
@@ -241,6 +243,7 @@ async def test_killed_worker_creates_exactly_one_callback(every_url: str, point:
         assert (await runtime.runs.get(handle.id)).attempt == (1 if point == "after the commit" else 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_batch", [False, True], ids=["alone", "in a batch"])
 async def test_dead_letter_is_retained_until_its_callback_has_finished(
     url: str, clock: aj.VirtualClock, in_batch: bool
@@ -317,6 +320,7 @@ async def test_payload_includes_the_defaults_that_a_chain_link_omits(make_runtim
         assert (await wait_for_callback(runtime, handle.id)).result == {"export_id": 7, "kind": "csv"}
 
 
+@pytest.mark.slow
 async def test_erasure_includes_the_callback(make_runtime: MakeRuntime) -> None:
     async with make_runtime(failing_jobs.charge) as runtime:
         kept, erased = [await failing_jobs.charge.dispatch(Order(action=name)) for name in ("grace", "ada")]
@@ -326,6 +330,7 @@ async def test_erasure_includes_the_callback(make_runtime: MakeRuntime) -> None:
         assert {run.id for run in await runtime.runs.list()} == {kept.id, callback.id}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["retry", "replay"])
 async def test_callback_of_a_compensated_run_can_be_recovered(url: str, clock: aj.VirtualClock, verb: str) -> None:
     reports = Reports()
@@ -385,6 +390,7 @@ def test_inline_dispatcher_performs_a_sync_callback() -> None:
     assert seen == [[None, "fail", "Fail"]]
 
 
+@pytest.mark.slow
 async def test_pages_link_to_each_other(make_runtime: MakeRuntime) -> None:
     async with make_runtime(failing_jobs.charge) as runtime:
         handle = await failing_jobs.charge.dispatch(Order())

@@ -78,6 +78,7 @@ async def stored_logs(runtime: aj.Runtime) -> list[str | None]:
         return list(await connection.scalars(text("SELECT log FROM actorjobs_attempts ORDER BY run_id, number")))
 
 
+@pytest.mark.slow
 async def test_first_success_gets_an_attempt_row_only_if_it_logged(every_url: str) -> None:
     async with aj.Runtime(store=every_url, jobs=[say]) as runtime:
         assert await finish(runtime, await say.dispatch([])) == []
@@ -151,6 +152,7 @@ async def test_log_keeps_its_first_and_last_lines(make_runtime: MakeRuntime) -> 
     assert 50_000 < len(stored or "") < 70_000
 
 
+@pytest.mark.slow
 async def test_secret_is_redacted_before_its_line_is_truncated(make_runtime: MakeRuntime) -> None:
     password = "correct-horse-" * 400
     async with make_runtime(say) as runtime:
@@ -164,6 +166,7 @@ class Grant(BaseModel):
     padding: str
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("padding", "expected"), [(0, f"issued {REDACTED}"), (300_000, WITHHELD)])
 async def test_secret_in_a_result_never_reaches_the_log(make_runtime: MakeRuntime, padding: int, expected: str) -> None:
     @aj.job("logs:grant")
@@ -209,6 +212,7 @@ async def test_fields_tracebacks_and_bad_calls_are_kept(make_runtime: MakeRuntim
     assert failed.endswith("ValueError: declined")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "render", [structlog.stdlib.ProcessorFormatter.wrap_for_formatter, structlog.stdlib.render_to_log_kwargs]
 )
@@ -226,6 +230,7 @@ async def test_structlog_is_captured(make_runtime: MakeRuntime, render: Any) -> 
     assert failed.endswith("\nValueError: declined")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["timeout", "cancel"])
 async def test_interrupted_attempt_keeps_its_lines(
     make_runtime: MakeRuntime, clock: aj.VirtualClock, ending: str
@@ -248,6 +253,7 @@ async def test_interrupted_attempt_keeps_its_lines(
         assert await finish(runtime, run) == ["waiting", "cleaning up"]
 
 
+@pytest.mark.slow
 async def test_complete_in_commits_the_lines_so_far(every_url: str) -> None:
     @aj.job("logs:complete", retries=1, retry_delay=0)
     async def complete(ctx: aj.JobContext) -> None:

@@ -40,6 +40,7 @@ class Recorder:
         self.job = report
 
 
+@pytest.mark.slow
 async def test_a_virtual_clock_ticks_schedules_before_it_expires_runs(make_runtime: MakeRuntime) -> None:
     @aj.job("test:expiring", queue="paused", expires_in=60)
     async def expiring() -> None: ...
@@ -87,6 +88,7 @@ async def test_virtual_clock_fast_forwards_month_of_daily_runs(make_runtime: Mak
     assert max(at - tick for at, tick in zip(recorder.started, recorder.ticks, strict=True)) < timedelta(seconds=1)
 
 
+@pytest.mark.slow
 async def test_schedules_are_created_and_managed_at_runtime(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock(NEW_YEAR)
     recorder = Recorder(clock)
@@ -229,6 +231,7 @@ async def test_tenant_cannot_replace_schedule_of_another_tenant(sqlite_url: str)
         assert (await runtime.schedules.get("digest")).tenant == "acme"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timing", [{"every": 3600}, {"cron": "0 * * * *", "tz": "Europe/Berlin"}])
 async def test_start_is_inclusive_and_end_is_exclusive(make_runtime: MakeRuntime, timing: dict[str, Any]) -> None:
     clock = aj.VirtualClock(NEW_YEAR)
@@ -244,6 +247,7 @@ async def test_start_is_inclusive_and_end_is_exclusive(make_runtime: MakeRuntime
     assert recorder.ticks == [start, start + HOUR]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jitter", [0, 5])
 async def test_expiry_counts_from_the_tick(make_runtime: MakeRuntime, jitter: float) -> None:
     clock = aj.VirtualClock(NEW_YEAR)
@@ -267,6 +271,7 @@ async def slow_at_one(ctx: aj.DurableContext) -> None:
         await ctx.sleep("slow supplier", 1.5 * HOUR)
 
 
+@pytest.mark.slow
 async def test_a_virtual_clock_keeps_ticking_after_a_tick_has_waited(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock(NEW_YEAR)
     schedule = aj.Schedule("hourly", job=slow_at_one, every=HOUR, overlap="queue")
@@ -276,6 +281,7 @@ async def test_a_virtual_clock_keeps_ticking_after_a_tick_has_waited(make_runtim
     assert sorted(datetime.fromisoformat(run.meta["tick"]).hour for run in runs) == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.slow
 async def test_pause_counts_waiting_ticks_as_missed(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock(NEW_YEAR + 0.9 * HOUR)
     seen: list[aj.types.Observation] = []
@@ -289,6 +295,7 @@ async def test_pause_counts_waiting_ticks_as_missed(make_runtime: MakeRuntime) -
     assert missed == [("acme", {"schedule": "often", "missed": 4})]
 
 
+@pytest.mark.slow
 async def test_run_now_takes_the_unique_period_of_the_local_day(make_runtime: MakeRuntime) -> None:
     zone = ZoneInfo("America/Los_Angeles")
     evening = datetime(2030, 1, 7, 20, tzinfo=zone).astimezone(UTC)

@@ -77,6 +77,7 @@ async def test_assert_dispatched_accepts_an_id(recorded_jobs: RecordingDispatche
     recorded_jobs.assert_dispatched(report, tenant=1, times=0)
 
 
+@pytest.mark.slow
 async def test_tenant_zero_reaches_handlers_filters_and_policies(make_runtime: MakeRuntime) -> None:
     async with make_runtime(report, policy=aj.TenantIsolation()) as runtime:
         await report.options(tenant=1).dispatch()

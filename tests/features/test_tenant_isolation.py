@@ -257,6 +257,7 @@ def test_every_public_operation_is_covered() -> None:
     assert public - tested == TESTED_SEPARATELY | LOCAL
 
 
+@pytest.mark.slow
 @callers
 async def test_operations_on_one_owners_data(make_runtime: MakeRuntime, runs_url: str, caller: str) -> None:
     async with make_runtime(work, policy=aj.TenantIsolation()).client() as runtime:
@@ -293,6 +294,7 @@ async def test_only_operators_manage_the_namespace(make_runtime: MakeRuntime, ru
         assert (dump(runs_url) == before) is (caller != "operator")
 
 
+@pytest.mark.slow_variants
 @callers
 async def test_queries_reach_only_the_callers_runs(make_runtime: MakeRuntime, caller: str) -> None:
     async with make_runtime(work, policy=aj.TenantIsolation()) as runtime:
@@ -408,6 +410,7 @@ async def read_as(run_id: str, tenant: str | None) -> bool:
 read_as_in_worker = aj.job("isolation:read")(read_as)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("reader", [read_as_in_worker, read_as_in_child], ids=["async", "isolated"])
 async def test_handler_is_its_tenant_or_else_an_operator(make_runtime: MakeRuntime, reader: Any) -> None:
     with acting("anonymous"):  # Neither the worker nor an inline run may inherit the mark.
@@ -440,6 +443,7 @@ async def fan_out() -> None:
         await work.dispatch()
 
 
+@pytest.mark.slow
 async def test_isolated_operator_dispatches_a_child_for_a_tenant(make_runtime: MakeRuntime) -> None:
     async with make_runtime(work, fan_out, policy=aj.TenantIsolation()) as runtime:
         handle = await fan_out.dispatch()

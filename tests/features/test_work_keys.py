@@ -57,6 +57,7 @@ def assert_is_portable(key: str) -> None:
     assert f"<{key}@example.org>" in message.as_string()
 
 
+@pytest.mark.slow
 async def test_one_dispatch_key_gives_each_job_and_tenant_its_own_key(make_runtime: MakeRuntime) -> None:
     jobs = (read_key, read_key_sync, read_key_in_child, fulfill, refund, parent)
     keys = []

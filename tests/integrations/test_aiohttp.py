@@ -60,6 +60,7 @@ async def test_tenant_resolver_errors_become_responses(make_runtime: MakeRuntime
         assert not await runtime.runs.list()
 
 
+@pytest.mark.slow
 async def test_embedded_runtime_performs_dispatched_runs(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(echo)
     async with TestClient(TestServer(make_app(runtime, embed=True))) as http:
@@ -68,6 +69,7 @@ async def test_embedded_runtime_performs_dispatched_runs(make_runtime: MakeRunti
         assert (run.result, run.trace_id) == ("from a thread", TRACE)
 
 
+@pytest.mark.slow
 async def test_embedded_worker_runs_inside_the_earlier_cleanup_contexts(make_runtime: MakeRuntime) -> None:
     host = Host(make_runtime)
 

@@ -120,6 +120,7 @@ async def test_starlette(probe: Probe) -> None:
             await probe.check(caller, "endpoint", "task", "body", "background", "socket")
 
 
+@pytest.mark.slow
 async def test_starlette_route_without_the_middleware_inherits_nothing(probe: Probe) -> None:
     async def upload(request: Request) -> Response:
         await request.body()

@@ -220,6 +220,7 @@ async def test_overrides_and_lifespan_of_the_application(make_runtime: MakeRunti
     assert (await perform(make_runtime, read, context=own.lifespan)).result == "fake pool client"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif("lifespan" not in (inspect.getsource(Depends)), reason="FastAPI has no lifespan dependencies")
 async def test_lifespan_dependency_is_shared_by_attempts(make_runtime: MakeRuntime) -> None:
     own = Dependencies()
@@ -280,6 +281,7 @@ class Shop:
             return list(result.scalars()) if result.returns_rows else []
 
 
+@pytest.mark.slow
 async def test_failed_commit_undoes_complete_in(every_url: str) -> None:
     shop = Shop()
     shop.commit_failures = 1
@@ -298,6 +300,7 @@ async def test_failed_commit_undoes_complete_in(every_url: str) -> None:
         assert await shop.execute("SELECT number FROM injected") == [2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_recorded_in_session", [False, True])
 async def test_step_is_recorded_only_with_its_writes(every_url: str, is_recorded_in_session: bool) -> None:
     shop = Shop()
@@ -321,6 +324,7 @@ async def test_step_is_recorded_only_with_its_writes(every_url: str, is_recorded
         assert await shop.execute("SELECT number FROM injected") == [1]
 
 
+@pytest.mark.slow
 async def test_step_of_a_def_handler(make_runtime: MakeRuntime) -> None:
     @inject
     def read(resource: str = Depends(get_resource)) -> str:

@@ -68,6 +68,7 @@ async def test_actor_runs_inside_a_job(job: Any, actor: str, retries: int, sqlit
     assert CurrentMessage.get_current_message() is None
 
 
+@pytest.mark.slow
 async def test_retry_without_a_delay_uses_the_backoff() -> None:
     @dramatiq.actor(broker=broker)
     def settle() -> None:

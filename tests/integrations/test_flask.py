@@ -86,6 +86,7 @@ def test_each_application_uses_its_own_runtime(make_app: MakeApp, sqlite_url: st
     assert [[run.id for run in list_runs(app)] for app in apps] == ids
 
 
+@pytest.mark.slow
 def test_first_request_can_write_to_a_new_sqlite_file_before_it_dispatches(make_app: MakeApp, tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/shop.db"
     app = make_app(url)
@@ -100,6 +101,7 @@ def test_first_request_can_write_to_a_new_sqlite_file_before_it_dispatches(make_
     assert [app.test_client().post("/orders").text] == [run.id for run in list_runs(app)]
 
 
+@pytest.mark.slow
 def test_failure_to_open_is_retried(make_app: MakeApp, tmp_path: Path) -> None:
     client = make_app(f"sqlite:///{tmp_path}/later/runs.db").test_client()
     assert client.post("/").status_code == 500
@@ -176,6 +178,7 @@ async def in_step(ctx: aj.DurableContext) -> str:
     return await ctx.step("name", use_context)
 
 
+@pytest.mark.slow
 async def test_each_handler_has_a_context_that_is_torn_down_in_its_thread(sqlite_url: str) -> None:
     handlers = [in_thread, on_loop, in_step]
     runtime = aj.Runtime(store=sqlite_url, jobs=handlers)
@@ -233,6 +236,7 @@ async def async_steps(ctx: aj.DurableContext) -> list[str]:
     return [use_context(), await ctx.step("first", work), await ctx.step("second", work)]
 
 
+@pytest.mark.slow
 async def test_steps_do_not_share_a_context(sqlite_url: str) -> None:
     extension = ActorJobs(aj.Runtime(store=sqlite_url, jobs=[sync_steps, async_steps]), Flask("shop"))
     async with extension.runtime:

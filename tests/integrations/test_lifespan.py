@@ -96,6 +96,7 @@ async def allow_connections(postgres_server: str, postgres_url: str) -> AsyncGen
     await admin.dispose()
 
 
+@pytest.mark.slow
 async def test_worker_runs_between_startup_and_shutdown_which_can_both_dispatch(make_runtime: MakeRuntime) -> None:
     host = Host(make_runtime)
     host.on_startup = host.linger.dispatch
@@ -172,6 +173,7 @@ async def test_worker_that_fails_to_stop_does_not_skip_the_shutdown_code(make_ru
     assert (host.events, host.runtime.is_open) == (["app started", "app stopping"], False)
 
 
+@pytest.mark.slow
 async def test_outage_that_begins_during_startup_delays_the_worker(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:

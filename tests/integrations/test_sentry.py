@@ -75,6 +75,7 @@ async def test_dead_letter_is_reported_as_one_event(sqlite_url: str, caplog: pyt
     assert message["contexts"]["trace"]["trace_id"] == other.trace_id
 
 
+@pytest.mark.slow
 async def test_concurrent_runs_keep_their_tags(sqlite_url: str) -> None:
     both_running = asyncio.Barrier(2)
 

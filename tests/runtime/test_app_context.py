@@ -41,6 +41,7 @@ def test_invalid_context_is_rejected_by_the_constructor(context: Any, message: s
         aj.Runtime(context=context)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("context", [without_decorator, returns_a_value])
 async def test_context_that_returns_no_context_manager_is_rejected_on_open(context: Any, tmp_path: Path) -> None:
     with pytest.raises(aj.InvalidOption, match="@asynccontextmanager"):

@@ -226,6 +226,7 @@ async def test_one_invalid_envelope_rejects_a_hundred_thousand(runtime: aj.Runti
     await assert_nothing_written(runtime)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["__init__", "os.system", "Bad:Work", "bad:unknown", "", "a b", "x" * 200])
 async def test_a_job_is_found_by_its_name_and_never_imported(runtime: aj.Runtime, name: str) -> None:
     with pytest.raises((aj.errors.UnknownJob, aj.InvalidOption)):
@@ -279,6 +280,7 @@ async def strict(payload: Strict) -> None: ...
 async def chosen(payload: Chosen) -> None: ...
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("job", "payload", "message"),
     [
@@ -319,6 +321,7 @@ UNUSUAL_NAMES = [
 ]
 
 
+@pytest.mark.slow
 async def test_unusual_names_and_text_are_plain_data(make_runtime: MakeRuntime) -> None:
     @aj.job("bad:anything", retry=ONCE)
     async def anything(values: dict[str, Any]) -> dict[str, Any]:
@@ -349,6 +352,7 @@ async def raising(payload: Raising) -> str:
     return payload.text
 
 
+@pytest.mark.slow
 async def test_validator_exception_is_wrapped_without_its_message(make_runtime: MakeRuntime) -> None:
     async with make_runtime(raising) as runtime:
         with pytest.raises(aj.PayloadInvalid, match="RuntimeError") as raised:
@@ -368,6 +372,7 @@ circular.append(circular)
 UNSERIALIZABLE = [circular, object(), float("nan"), {1: "a"}, {"a": b"\xff"}, ["a", {"b"}]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", UNSERIALIZABLE, ids=["circular", "object", "nan", "number as key", "bytes", "set"])
 async def test_unserializable_value_is_rejected_with_its_path(make_runtime: MakeRuntime, value: Any) -> None:
     @aj.job("bad:any", retry=ONCE)
@@ -382,7 +387,7 @@ async def test_unserializable_value_is_rejected_with_its_path(make_runtime: Make
                 await anything.dispatch(value)
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "stored"),
     [
@@ -523,13 +528,14 @@ async def test_any_exception_fails_only_the_attempt(handlers: aj.Runtime, case: 
         assert run.attempt == 1
 
 
+@pytest.mark.slow
 async def test_long_stack_is_truncated(handlers: aj.Runtime) -> None:
     run = await assert_dead_lettered(handlers, await fails_deep.dispatch())
     assert run.errors[0].message == "from far below"
     assert len(run.errors[0].stack) < 40_000
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("case", sorted(RETURNED))
 async def test_a_result_that_cannot_be_stored_does_not_fail_the_run(handlers: aj.Runtime, case: str) -> None:
     run = await handlers.runs.wait((await returns.dispatch(case)).id, timeout=60)
@@ -564,6 +570,7 @@ async def test_rejects_in_memory_store(url: str) -> None:
             pass
 
 
+@pytest.mark.slow
 async def test_worker_logs_failed_attempts(make_runtime: MakeRuntime, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", logger="actorjobs")
     async with make_runtime(raises, queues={"handlers": 1}) as runtime:

@@ -180,6 +180,7 @@ def test_threads_can_load_different_names_at_once() -> None:
     assert find_imports(THREADS) >= LIBRARIES
 
 
+@pytest.mark.slow
 def test_worker_imports_neither_aio_pika_nor_the_telemetry_sdk_by_default(sqlite_url: str) -> None:
     assert not find_imports(JOB + EMBEDDED_WORKER, sqlite_url) & {"aio_pika", "aiormq", "opentelemetry.sdk"}
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
+import pytest
 from pydantic import BaseModel, Field
 
 import actorjobs as aj
@@ -26,6 +27,7 @@ async def confirm(order_id: int, customer: str, pin: Annotated[str, Field(repr=F
 async def other(payload: Confirmation) -> None: ...
 
 
+@pytest.mark.slow
 async def test_job_labels_come_from_worker_metadata(make_runtime: MakeRuntime) -> None:
     async with make_runtime(confirm, other) as runtime, make_runtime().client() as client:
         workers = await client.store.workers.list()

@@ -84,6 +84,7 @@ async def test_runtime_can_reopen_on_another_event_loop(make_runtime: MakeRuntim
     assert not runtime.is_open
 
 
+@pytest.mark.slow
 async def test_rejects_opening_twice(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(echo)
     async with runtime:
@@ -135,6 +136,7 @@ def test_subscribers_of_one_event_need_their_own_queues(make_runtime: MakeRuntim
             make_runtime(*jobs)
 
 
+@pytest.mark.slow
 async def test_unknown_queue_error_suggests_the_closest_name(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo, queues={"bulk": 2}) as runtime:
         with pytest.raises(aj.errors.UnknownQueue, match="'bulk'"):
@@ -275,6 +277,7 @@ async def test_delays_and_run_at_are_never_early(make_runtime: MakeRuntime) -> N
     assert second.claimed_at >= at
 
 
+@pytest.mark.slow
 async def test_higher_priority_runs_start_first(make_runtime: MakeRuntime) -> None:
     order: list[int] = []
 
@@ -292,6 +295,7 @@ async def test_higher_priority_runs_start_first(make_runtime: MakeRuntime) -> No
     assert order == [9, 99, 4, 1]
 
 
+@pytest.mark.slow
 async def test_run_expires_if_not_started_in_time(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo) as runtime:
         await runtime.queues.pause("echo")
@@ -301,6 +305,7 @@ async def test_run_expires_if_not_started_in_time(make_runtime: MakeRuntime) -> 
         assert (await handle.run()).expired_at is not None
 
 
+@pytest.mark.slow
 async def test_worker_applies_pause_resume_and_scale(make_runtime: MakeRuntime) -> None:
     async with make_runtime(wait_long, queues={"waiting": 1}) as runtime:
         await runtime.queues.pause("waiting", reason="maintenance")
@@ -479,6 +484,7 @@ async def test_results_are_awaited_across_processes(make_runtime: MakeRuntime) -
             assert await handle.result(timeout=60) == 8
 
 
+@pytest.mark.slow
 async def test_handle_works_after_the_runtime_reopens(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(echo)
     async with runtime:
@@ -535,6 +541,7 @@ async def test_closing_leaks_no_tasks_or_threads(make_runtime: MakeRuntime) -> N
     assert not {name for name in left if name.startswith("actorjobs-heartbeat")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("performs", [True, False])
 async def test_close_finishes_despite_continuous_dispatching(make_runtime: MakeRuntime, performs: bool) -> None:
     runtime = make_runtime(echo)
@@ -566,6 +573,7 @@ async def test_waiting_ends_when_the_runtime_closes(make_runtime: MakeRuntime) -
     assert [type(error) for error in errors] == [aj.errors.NoRuntime] * 2
 
 
+@pytest.mark.slow
 async def test_only_some_concurrent_result_timeouts_include_a_diagnosis(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo).client():
         run = await echo.dispatch(Work())
@@ -610,6 +618,7 @@ async def test_a_forked_process_opens_its_own_runtime(make_runtime: MakeRuntime,
         assert await (await echo.dispatch(Work(n=2))).result(timeout=60) == 2
 
 
+@pytest.mark.slow
 async def test_run_dispatched_by_a_handler_is_its_child(make_runtime: MakeRuntime) -> None:
     @aj.job("test:parent", queue="echo")
     async def parent() -> list[str]:

@@ -65,7 +65,7 @@ def test_waits_of_different_ages_poll_at_the_same_times() -> None:
     assert sorted(at for at in times if at > 2) == [2.25, 2.5, 2.75, 3]
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["result", "events", "stream", "batch"])
 async def test_old_wait_does_not_delay_a_new_one(
     sqlite_url: str, polls: list[Sequence[str]], monkeypatch: pytest.MonkeyPatch, kind: str
@@ -92,6 +92,7 @@ async def test_old_wait_does_not_delay_a_new_one(
     assert not any(slow.id in poll for poll in polls)
 
 
+@pytest.mark.slow
 async def test_thousand_waits_share_their_polls(sqlite_url: str, polls: list[Sequence[str]]) -> None:
     async with aj.Runtime(store=sqlite_url, jobs=[noop]).client() as client, asyncio.TaskGroup() as group:
         handles = await client.dispatch_many(noop.envelopes([{}] * 1000))

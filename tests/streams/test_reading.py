@@ -129,6 +129,7 @@ async def test_corrupt_stream_is_an_error(make_runtime: MakeRuntime) -> None:
             await read(run)
 
 
+@pytest.mark.slow
 async def test_retention_deletes_the_stream(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
     async with make_runtime(say, clock=clock) as runtime:
@@ -137,6 +138,7 @@ async def test_retention_deletes_the_stream(make_runtime: MakeRuntime) -> None:
         assert await stored(runtime) == []
 
 
+@pytest.mark.slow
 async def test_reader_of_a_finished_run_receives_no_retracted_values(make_runtime: MakeRuntime) -> None:
     async with make_runtime(plain):
         run = await plain.dispatch(["abc!", "axc"])

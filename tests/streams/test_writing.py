@@ -47,7 +47,7 @@ async def check_retries(job: Any) -> None:
         await run.result(100)
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("job", [plain, durable])
 async def test_retries_and_checkpoints(every_url: str, job: Any) -> None:
     async with aj.Runtime(store=every_url, jobs=[job]):
@@ -177,6 +177,7 @@ def test_reset_keeps_the_values_of_a_parallel_branch() -> None:
     assert [entry.value for entry in apply_resets(segment.entries())] == [2, 3]
 
 
+@pytest.mark.slow
 async def test_reader_keeps_its_slot_while_it_handles_a_value(make_runtime: MakeRuntime) -> None:
     @aj.job("streams:relay")
     async def relay(ctx: aj.JobContext) -> list[bool]:
@@ -280,7 +281,7 @@ async def test_values_are_stored_before_their_step_or_checkpoint(
         assert await (await count.dispatch()).result(100) == [1, 2]
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["append", "load", "poll"])
 async def test_lost_response(every_url: str, monkeypatch: pytest.MonkeyPatch, method: str) -> None:
     monkeypatch.setattr("actorjobs._engine.executor.RETRY_DELAY", 0)
@@ -299,6 +300,7 @@ async def test_lost_response(every_url: str, monkeypatch: pytest.MonkeyPatch, me
         assert (await read(run), (await run.run()).failures, faults) == ("abc", 1, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", [plain, durable])
 async def test_run_fails_if_its_values_cannot_be_stored(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, job: Any
@@ -331,6 +333,7 @@ async def test_shutdown_does_not_wait_forever_for_a_flush(
         assert (await runtime.runs.get(run.id)).finished_at is None
 
 
+@pytest.mark.slow
 async def test_stale_attempt_cannot_write(every_url: str) -> None:
     @aj.job("streams:fenced")
     async def fenced(ctx: aj.JobContext) -> None:

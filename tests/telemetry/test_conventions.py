@@ -34,6 +34,7 @@ def test_names_match_the_semantic_conventions_package() -> None:
     assert messaging.MessagingSystemValues.RABBITMQ.value == conventions.RABBITMQ
 
 
+@pytest.mark.slow
 async def test_spans_use_only_declared_attribute_names(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, broken) as runtime:
         run = await broken.dispatch(Mail(), tenant="acme")

@@ -82,6 +82,7 @@ class MinimalProvider:
         return False
 
 
+@pytest.mark.slow
 async def test_provider_needs_only_get_meter(make_runtime: MakeRuntime) -> None:
     reader = InMemoryMetricReader()
     provider = MinimalProvider()

@@ -52,6 +52,7 @@ def _lines(stream: io.StringIO) -> list[dict[str, Any]]:
     return [json.loads(line) for line in stream.getvalue().splitlines()]
 
 
+@pytest.mark.slow
 async def test_every_record_in_a_handler_identifies_its_attempt(
     traces: Traces, sqlite_url: str, log_stream: io.StringIO
 ) -> None:
@@ -81,6 +82,7 @@ async def test_every_record_in_a_handler_identifies_its_attempt(
     assert not expected.keys() & lines[4].keys()
 
 
+@pytest.mark.slow
 async def test_logged_ids_match_the_stored_attempt_without_an_sdk(sqlite_url: str, log_stream: io.StringIO) -> None:
     async with aj.Runtime(store=sqlite_url, jobs=[chatty]) as runtime:
         run = await chatty.dispatch(False)
@@ -102,6 +104,7 @@ async def test_failure_log_identifies_the_attempt(traces: Traces, sqlite_url: st
     assert "two lines" in line["message"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fails", "logger_name"), [(True, "actorjobs.runtime"), (False, "actorjobs.attempts")])
 async def test_outcome_is_logged_in_the_span_of_its_attempt(
     traces: Traces, sqlite_url: str, caplog: pytest.LogCaptureFixture, fails: bool, logger_name: str

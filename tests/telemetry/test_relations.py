@@ -65,7 +65,7 @@ def _clear_seen() -> None:
     SEEN.clear()
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("job", "is_parent", "links"),
     [
@@ -98,6 +98,7 @@ async def test_trace_option_selects_parent_link_or_none(
     assert SEEN[0][0] == f"{process.context.trace_id:032x}"
 
 
+@pytest.mark.slow
 async def test_runtime_default_sets_the_trace_relation(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, pay, pay_later, defaults=aj.JobDefaults(trace="link")):
         for job in (pay, pay_later):
@@ -105,7 +106,7 @@ async def test_runtime_default_sets_the_trace_relation(traces: Traces, sqlite_ur
     assert [span.parent is None for span in process_spans(traces.spans)] == [True, False]
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("member", ["", "actorjobs=none,", f"actorjobs=parent;replay_of:{TRACEPARENT},"])
 @pytest.mark.parametrize("default", [None, "link"])
 async def test_incoming_tracestate_cannot_set_the_relation(
@@ -140,6 +141,7 @@ async def test_other_tracestate_members_are_kept_without_an_sdk(sqlite_url: str)
         assert (await runtime.store.runs.envelope(run.id)).tracestate == "actorjobs=link,vendor=1"
 
 
+@pytest.mark.slow
 async def test_explicit_traceparent_is_kept(traces: Traces, sqlite_url: str) -> None:
     envelope = pay.envelope(Order()).model_copy(update={"traceparent": TRACEPARENT, "tracestate": "vendor=1"})
     async with traces.runtime(sqlite_url, pay) as runtime:
@@ -153,6 +155,7 @@ async def test_explicit_traceparent_is_kept(traces: Traces, sqlite_url: str) -> 
     assert process.context.trace_state.to_header() == "vendor=1"
 
 
+@pytest.mark.slow
 async def test_only_other_vendors_tracestate_reaches_the_handler(traces: Traces, sqlite_url: str) -> None:
     states: list[str] = []
 
@@ -182,6 +185,7 @@ async def test_baggage_is_propagated_unless_too_large(traces: Traces, sqlite_url
     assert [entries for _trace_id, entries in SEEN] == [{"plan": "gold"}, {"plan": "gold"}, {}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("current", "expected"), [(None, "gold"), ("silver", "silver")])
 async def test_instrumented_request_keeps_its_span_and_gets_missing_baggage(
     traces: Traces, sqlite_url: str, current: str | None, expected: str
@@ -200,6 +204,7 @@ async def test_instrumented_request_keeps_its_span_and_gets_missing_baggage(
     assert entries == {"plan": expected}
 
 
+@pytest.mark.slow
 async def test_only_traced_payload_fields_become_attributes(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, pay, export):
         await (await pay.dispatch(Order())).result(timeout=60)
@@ -213,6 +218,7 @@ async def test_only_traced_payload_fields_become_attributes(traces: Traces, sqli
     assert not any("4111 1111" in span.to_json() or "hidden" in span.to_json() for span in traces.spans)
 
 
+@pytest.mark.slow
 async def test_callers_trace_continues_without_an_sdk(sqlite_url: str) -> None:
     caller = SpanContext(0xABC, 0xDEF, True, TraceFlags(1))
     async with aj.Runtime(store=sqlite_url, jobs=[pay]) as runtime:
@@ -230,6 +236,7 @@ async def test_callers_trace_continues_without_an_sdk(sqlite_url: str) -> None:
     assert [attempt.trace_id for attempt in attempts] == [run.trace_id for run in runs] == [seen for seen, _ in SEEN]
 
 
+@pytest.mark.slow
 async def test_unsampled_runs_still_have_trace_ids(traces: Traces, sqlite_url: str) -> None:
     from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
 
@@ -284,6 +291,7 @@ def test_malformed_tracestate_is_tolerated(text: str) -> None:
     assert tracestate.read_member(text).relation in (None, "parent", "link", "none")
 
 
+@pytest.mark.slow
 async def test_union_field_is_traced_only_if_every_model_marks_it(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, charge):
         for payment in (Card(number="4111 1111"), Order(number="A-1")):

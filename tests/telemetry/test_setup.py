@@ -84,6 +84,7 @@ def test_environment_selects_the_otlp_protocol(variables: dict[str, str], export
     assert module.startswith(f"opentelemetry.exporter.otlp.proto.{exporter}.")
 
 
+@pytest.mark.slow
 def test_existing_provider_is_kept() -> None:
     before = (
         "from opentelemetry.sdk.trace import TracerProvider; from opentelemetry import trace as t; "

@@ -90,6 +90,7 @@ def _set_app_provider(traces: Traces) -> None:
     APP[:] = [traces.provider]
 
 
+@pytest.mark.slow
 async def test_successful_run(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         with traces.provider.get_tracer("app").start_as_current_span("POST /signup"):
@@ -109,6 +110,7 @@ async def test_successful_run(traces: Traces, sqlite_url: str) -> None:
     )
 
 
+@pytest.mark.slow
 async def test_span_attributes_describe_the_run(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         run = await mail.dispatch(Mail(), tenant="acme", priority=7)
@@ -186,6 +188,7 @@ async def test_steps(traces: Traces, sqlite_url: str) -> None:
     assert "charge:7" in [(span.attributes or {}).get("actorjobs.step") for span in traces.spans]
 
 
+@pytest.mark.slow
 async def test_dead_letter(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, broken):
         run = await broken.dispatch(Mail())
@@ -199,6 +202,7 @@ async def test_dead_letter(traces: Traces, sqlite_url: str) -> None:
     ]
 
 
+@pytest.mark.slow
 async def test_cancellation_is_not_an_error(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, sleepy) as runtime:
         run = await sleepy.dispatch(Mail())
@@ -216,6 +220,7 @@ async def test_shutdown_is_not_an_error(traces: Traces, sqlite_url: str) -> None
     assert traces.tree == ["send sleepy", "  process sleepy #1 interrupted/queued [creation: send sleepy]"]
 
 
+@pytest.mark.slow
 async def test_timeout_is_an_error(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, sleepy):
         run = await sleepy.dispatch(Mail(), timeout=0.05)
@@ -227,6 +232,7 @@ async def test_timeout_is_an_error(traces: Traces, sqlite_url: str) -> None:
     ]
 
 
+@pytest.mark.slow
 async def test_snooze_is_not_an_error(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, waiting):
         run = await waiting.dispatch(Mail())
@@ -239,6 +245,7 @@ async def test_snooze_is_not_an_error(traces: Traces, sqlite_url: str) -> None:
     assert (process_spans(traces.spans)[0].attributes or {})["actorjobs.retry.delay_s"] == 0.01
 
 
+@pytest.mark.slow
 async def test_delayed_run_starts_a_new_trace(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         run = await mail.dispatch(Mail(), delay=0.01)
@@ -254,6 +261,7 @@ async def test_delayed_run_starts_a_new_trace(traces: Traces, sqlite_url: str) -
     assert attempt.trace_id not in stored.traceparent
 
 
+@pytest.mark.slow
 async def test_dispatch_many(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         handles = await runtime.dispatch_many([mail.envelope(Mail()), mail.envelope(Mail())])
@@ -291,6 +299,7 @@ async def test_tracing_error_in_dispatch_many_leaves_no_span_open(
     assert [span.name for span in traces.spans] == ["create mail"]
 
 
+@pytest.mark.slow
 async def test_large_dispatch_many_starts_a_trace_per_run(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         with traces.provider.get_tracer("app").start_as_current_span("import"):
@@ -302,6 +311,7 @@ async def test_large_dispatch_many_starts_a_trace_per_run(traces: Traces, sqlite
     assert processed == ["process mail #1 succeeded/succeeded [creation: create mail]"] * 20
 
 
+@pytest.mark.slow
 async def test_transactional_dispatch(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         with traces.provider.get_tracer("app").start_as_current_span("POST /signup"):
@@ -318,6 +328,7 @@ async def test_transactional_dispatch(traces: Traces, sqlite_url: str) -> None:
     ]
 
 
+@pytest.mark.slow
 async def test_replay(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         run = await mail.dispatch(Mail())

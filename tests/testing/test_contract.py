@@ -333,7 +333,7 @@ async def _engine(sqlite_url: str) -> AsyncIterator[None]:
     await engines.pop().dispose()
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ACCEPTING | PERFORMING)
 async def test_inline_dispatcher_matches_a_runtime(name: str, sqlite_url: str) -> None:
     scenario = (ACCEPTING | PERFORMING)[name]

@@ -141,7 +141,7 @@ async def test_retry_filters(subject: Subject, action: str, error: str, calls: i
     assert f"middleware caught {caught}" in await subject.read_log(handle)
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["translate", "wait", "linger"])
 async def test_timeout_is_a_timeout_error(subject: Subject, action: str) -> None:
     handle = await subject.start(action, timeout=TIMEOUT)
@@ -155,6 +155,7 @@ def test_never_applies_to_an_error_that_follows_a_timeout() -> None:
     assert not retry.allows(to_timeout(PermissionError()))
 
 
+@pytest.mark.slow
 async def test_key_is_held_until_the_code_has_stopped(subject: Subject) -> None:
     first = await subject.start("linger", timeout=TIMEOUT, queue=KEYED_QUEUE)
     second = await subject.dispatch("report", queue=KEYED_QUEUE)

@@ -20,6 +20,7 @@ async def echo(number: int) -> int:
     return number
 
 
+@pytest.mark.slow
 async def test_application_runtime_is_borrowed_and_restored(sqlite_url: str) -> None:
     runtime = aj.Runtime(jobs=[echo], store="postgresql://production/shop", broker="amqp://production/")
     settings = runtime.settings
@@ -40,6 +41,7 @@ async def test_runtime_must_be_alone_and_closed(sqlite_url: str) -> None:
             await JobHarness(runtime, store=sqlite_url).__aenter__()
 
 
+@pytest.mark.slow
 async def test_drain_waits_for_io(sqlite_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idle, "IO_SECONDS", 600)
 
@@ -53,6 +55,7 @@ async def test_drain_waits_for_io(sqlite_url: str, monkeypatch: pytest.MonkeyPat
         assert (await handle.run()).state is aj.RunState.SUCCEEDED
 
 
+@pytest.mark.slow
 async def test_handler_that_hangs_is_awaited_only_once(sqlite_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     @aj.job("harness:hang", timeout=60, retries=0)
     async def hang() -> None:

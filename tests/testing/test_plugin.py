@@ -45,6 +45,7 @@ def test_recorded_jobs_works_without_an_event_loop(recorded_jobs: RecordingDispa
     assert [envelope.payload for envelope in recorded_jobs.dispatches] == [{"to": "ada"}]
 
 
+@pytest.mark.slow
 async def test_recorded_jobs_works_alongside_a_runtime(recorded_jobs: RecordingDispatcher, harness: JobHarness) -> None:
     async with harness as jobs:
         await mail.dispatch(Mail(to="ada"))
@@ -60,6 +61,7 @@ async def test_recording_does_not_leak_into_later_tests() -> None:
         await mail.dispatch(Mail(to="ada"))
 
 
+@pytest.mark.slow
 async def test_harness_runs_jobs_in_virtual_time(harness: JobHarness) -> None:
     async with harness as jobs:
         run = await mail.dispatch(Mail(to="ada"))
@@ -98,6 +100,7 @@ def test_fixtures_are_available_in_another_project(pytester: pytest.Pytester) ->
     result.assert_outcomes(passed=2)
 
 
+@pytest.mark.slow
 async def test_harness_ignores_the_broker_in_the_environment(
     job_harness: Callable[..., JobHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -35,6 +35,7 @@ async def test_idle_time_advances_in_one_step(make_runtime: MakeRuntime, monkeyp
     assert steps == [True, True]
 
 
+@pytest.mark.slow
 async def test_result_timeout_suggests_advancing_the_clock(make_runtime: MakeRuntime) -> None:
     @aj.job("test:later")
     async def later(payload: Work) -> None: ...
@@ -45,6 +46,7 @@ async def test_result_timeout_suggests_advancing_the_clock(make_runtime: MakeRun
             await handle.result(timeout=0.2)
 
 
+@pytest.mark.slow
 async def test_long_retry_delays_elapse_instantly_and_exactly(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
     started_at: list[float] = []
@@ -70,6 +72,7 @@ async def test_long_retry_delays_elapse_instantly_and_exactly(make_runtime: Make
     assert (run.failed_at - run.inserted_at).total_seconds() == pytest.approx(300 + 610 + 3600, abs=0.2)
 
 
+@pytest.mark.slow
 async def test_timeouts_and_expiry_follow_the_virtual_clock(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
 
@@ -92,6 +95,7 @@ async def test_timeouts_and_expiry_follow_the_virtual_clock(make_runtime: MakeRu
         assert (await stale.run()).state is aj.RunState.EXPIRED
 
 
+@pytest.mark.slow
 async def test_due_runs_finish_before_time_advances(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
 
@@ -110,6 +114,7 @@ async def test_due_runs_finish_before_time_advances(make_runtime: MakeRuntime) -
         assert clock.monotonic() == 0.0
 
 
+@pytest.mark.slow
 async def test_time_does_not_move_because_the_machine_is_busy(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
     started_at: list[float] = []

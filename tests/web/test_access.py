@@ -42,6 +42,7 @@ async def test_unauthenticated_requests_get_the_sign_in_page(shop: Shop) -> None
     await shop.text("/", 401)
 
 
+@pytest.mark.slow
 async def test_expired_session_returns_to_the_page_without_applying_the_change(shop: Shop) -> None:
     del shop.browser.headers["authorization"]
     shop.browser.headers["referer"] = "http://test/ops/jobs/queues?a=b"
@@ -124,6 +125,7 @@ async def test_blocked_run_does_not_name_a_dependency_of_another_tenant(shop: Sh
             assert ("blocked" in text, other.id in text) == (True, sees_all)
 
 
+@pytest.mark.slow
 async def test_cross_origin_requests_are_rejected(shop: Shop) -> None:
     run = await order.dispatch(Order(id=1), delay=60)
     for headers in ({"sec-fetch-site": "cross-site"}, {"sec-fetch-site": "same-site"}, {"origin": "https://evil.test"}):
@@ -148,6 +150,7 @@ async def test_rejects_an_oversized_request_body(shop: Shop) -> None:
     assert (await run.run()).state is aj.RunState.SCHEDULED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("length", "status", "lines"), [(b"100", 400, 1), (b"10000000", 413, 0)])
 async def test_handles_a_disconnect_before_the_body_arrives(
     shop: Shop, caplog: pytest.LogCaptureFixture, length: bytes, status: int, lines: int
@@ -186,6 +189,7 @@ async def test_can_be_mounted_in_fastapi_behind_a_proxy(shop: Shop) -> None:
         assert (await browser.get("/static/app.css")).status_code == 200
 
 
+@pytest.mark.slow
 async def test_authorize_function_can_deny_access(shop: Shop) -> None:
     async def deny(request: Request) -> User | None:
         return None

@@ -52,6 +52,7 @@ async def test_message_resumes_a_waiting_run(shop: Shop) -> None:
     await call(shop, "POST", f"/runs/{run.id}/messages", 403, json={"name": "approval", "value": True})
 
 
+@pytest.mark.slow
 async def test_runs_are_listed_in_pages(shop: Shop) -> None:
     ids = [(await order.dispatch(Order(id=n), delay=60)).id for n in range(5)]
     listed: list[str] = []
@@ -66,6 +67,7 @@ async def test_runs_are_listed_in_pages(shop: Shop) -> None:
     assert listed == ids[::-1]
 
 
+@pytest.mark.slow
 async def test_counts_cover_only_runs_in_the_users_scope(shop: Shop) -> None:
     for tenant in ("acme", "acme", "other"):
         await order.dispatch(Order(id=1, pin=SECRET), delay=60, tenant=tenant)
@@ -126,6 +128,7 @@ async def test_queue_settings_can_be_updated(shop: Shop) -> None:
     assert (queue["is_paused"], queue["concurrency"]) == (False, None)
 
 
+@pytest.mark.slow
 async def test_queues_report_ready_runs_for_autoscalers(shop: Shop) -> None:
     await shop.runtime.queues.pause("orders")
     for delay in (0, 0, 3600):
@@ -145,7 +148,7 @@ async def test_limit_can_be_set_and_cleared(shop: Shop) -> None:
     assert await call(shop, "GET", "/limits") == []
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "path", "body", "status"),
     [
@@ -242,6 +245,7 @@ def generate_value(schema: dict[str, Any], rng: random.Random) -> Any:
             return rng.choice([None, {"id": 3}, [], "text"])
 
 
+@pytest.mark.slow
 async def test_dashboard_requires_an_open_runtime(shop: Shop) -> None:
     await shop.runtime.close()
     assert "not open" in (await call(shop, "GET", "/runs", 503))["detail"]

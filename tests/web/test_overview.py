@@ -70,6 +70,7 @@ async def test_ended_schedule_is_listed_but_is_not_an_issue(tmp_path: Path) -> N
         assert "Resume" not in page
 
 
+@pytest.mark.slow
 async def test_error_of_several_workers_is_one_issue(tmp_path: Path) -> None:
     errors = {"broker consume": "Too many connections", "broker publish": "Too many connections", "retention": "Denied"}
     async with aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", clock=VirtualClock()).client() as runtime:
@@ -99,6 +100,7 @@ async def test_database_outage_refreshes_open_pages(postgres_url: str) -> None:
         await events.aclose()
 
 
+@pytest.mark.slow
 async def test_minutes_without_a_sample_are_unknown(tmp_path: Path) -> None:
     clock = VirtualClock()
     async with aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", jobs=[slow], clock=clock).client() as runtime:
@@ -118,6 +120,7 @@ def test_sparkline_is_green_only_where_attempts_succeeded() -> None:
     assert 'class="cap" d="M0 2h1M2 2h1"' in sparkline([1, 0, 1], [0, 0, 0], "")
 
 
+@pytest.mark.slow
 async def test_due_runs_are_counted_in_the_same_state_as_on_the_runs_page(tmp_path: Path) -> None:
     clock = VirtualClock()
     async with aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", jobs=[slow], clock=clock).client() as runtime:
@@ -131,6 +134,7 @@ async def test_due_runs_are_counted_in_the_same_state_as_on_the_runs_page(tmp_pa
             assert " scheduled 3 " in text
 
 
+@pytest.mark.slow
 async def test_queue_without_a_worker_has_no_time_to_drain(sqlite_url: str, clock: VirtualClock) -> None:
     runtime = aj.Runtime(store=sqlite_url, jobs=[order], clock=clock)
     async with runtime:

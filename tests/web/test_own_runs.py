@@ -87,6 +87,7 @@ async def test_retry_keeps_access_and_replay_grants_none(api: Api) -> None:
     assert await api.readers((await api.runtime.runs.replay(run_id, payload={"id": 1})).id) == []
 
 
+@pytest.mark.slow
 async def test_other_runs_appear_not_to_exist(api: Api) -> None:
     claims = {"dispatched_by": "shop", "by": "shop"}
     with aj.acting_as("shop", via="api"):
@@ -105,6 +106,7 @@ async def test_other_runs_appear_not_to_exist(api: Api) -> None:
         assert response.status_code == 422
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("job", "payload", "key"), [("shop:order", {"id": 1}, "k"), ("own:once", {"key": 1}, None)])
 async def test_duplicate_dispatch_grants_no_access(api: Api, job: str, payload: Any, key: str | None) -> None:
     [run_id] = {await api.dispatch(user, job, payload, key, delay=3600) for user in ("shop", "rival", "shop")}

@@ -78,7 +78,7 @@ async def wait_for_operation(shop: Shop, location: str) -> str:
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("path", PAGES)
 async def test_every_page_renders_with_and_without_runs(shop: Shop, path: str) -> None:
     await shop.text(path)
@@ -332,6 +332,7 @@ async def test_run_list_is_paginated(shop: Shop) -> None:
     assert (first.count("<tr id="), second.count("<tr id=")) == (50, 10)
 
 
+@pytest.mark.slow
 async def test_single_run_can_be_changed(shop: Shop) -> None:
     waiting = await order.dispatch(Order(id=5), delay=3600)
     await shop.post(f"/runs/{waiting.id}/reschedule", at="2h")
@@ -690,6 +691,7 @@ async def test_redaction_notice_is_not_used_as_a_summary(shop: Shop) -> None:
     assert page.count("Redacted because") == 1
 
 
+@pytest.mark.slow
 async def test_slashes_cause_no_redirect_that_a_proxy_would_rewrite(shop: Shop) -> None:
     await shop.text("/runs/", 404)
     site = httpx.ASGITransport(Dashboard(shop.runtime, authorize=local_user), root_path="/ops/jobs")

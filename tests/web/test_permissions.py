@@ -149,6 +149,7 @@ async def test_revealing_secrets_is_explicit_and_audited(shop: Shop, users: User
     assert SECRET not in (await admin.post(f"/runs/{run.id}/reveal", 503)).text
 
 
+@pytest.mark.slow
 async def test_api_dispatches_and_changes_are_audited_once(shop: Shop) -> None:
     body = {"job": "shop:order", "payload": {"id": 3, "email": "ada@example.org"}, "delay": 3600}
     for _ in range(2):

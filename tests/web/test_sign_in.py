@@ -46,6 +46,7 @@ async def test_session_is_shared_between_processes_until_sign_out(every_url: str
         ]
 
 
+@pytest.mark.slow
 async def test_neither_cookie_nor_store_contains_credentials(shop: Shop) -> None:
     site = Dashboard(shop.runtime, authorize=Tokens(TOKENS))
     session_id = await create_session(site)

@@ -16,6 +16,7 @@ from tests.worker.context_jobs import shard
 PROPAGATION: dict[str, Any] = {"middleware": [jobs.restore_shard], "dispatch_middleware": [jobs.store_shard]}
 
 
+@pytest.mark.slow
 async def test_app_context_reaches_every_kind_of_handler(make_runtime: MakeRuntime) -> None:
     readers = [jobs.read, jobs.read_in_thread, jobs.read_in_step, jobs.read_in_child]
     runtime = make_runtime(*readers, jobs.Read, jobs.read_in_chunk, context=jobs.select_shard, queues={"default": 1})
@@ -28,6 +29,7 @@ async def test_app_context_reaches_every_kind_of_handler(make_runtime: MakeRunti
         assert shard.get() == "default"
 
 
+@pytest.mark.slow
 async def test_app_context_reaches_middleware_and_actors(make_runtime: MakeRuntime) -> None:
     seen: dict[str, str] = {}
 
@@ -61,7 +63,7 @@ async def test_inline_handler_keeps_the_callers_other_variables(make_runtime: Ma
         assert await runtime.perform_envelope(read_both.envelope()) == ["eu", "de"]
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(("job", "count"), [(jobs.dispatch, 7), (jobs.dispatch_sync, 2), (jobs.dispatch_durably, 2)])
 async def test_dispatch_middleware_runs_once_in_the_child(make_runtime: MakeRuntime, job: Any, count: int) -> None:
     shards = {"acme": "eu", "globex": "us"}
@@ -102,6 +104,7 @@ async def test_dispatch_middleware_must_be_picklable_for_isolated_jobs(make_runt
         await make_runtime(jobs.read_in_child, dispatch_middleware=[local]).open()
 
 
+@pytest.mark.slow
 async def test_operator_does_not_overwrite_the_meta_of_a_run(make_runtime: MakeRuntime) -> None:
     schedule = aj.Schedule("yearly", job=jobs.read.options(meta={"shard": "eu"}), cron="0 0 1 1 *")
     async with make_runtime(jobs.read, schedules=[schedule], **PROPAGATION) as runtime:
@@ -117,7 +120,7 @@ async def test_operator_does_not_overwrite_the_meta_of_a_run(make_runtime: MakeR
     assert [run.result for run in runs] == ["eu"] * 5
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("isolation", [None, "process"])
 async def test_child_is_replaced_if_middleware_leaves_its_handler_running(
     make_runtime: MakeRuntime, isolation: Any

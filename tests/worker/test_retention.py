@@ -20,6 +20,7 @@ from tests.support.services import core_on
 KEEP: dict[RunState, float | None] = dict.fromkeys(TERMINAL, 60.0)
 
 
+@pytest.mark.slow
 async def test_only_the_oldest_active_worker_deletes_old_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "ONE_WRITER_PURGE_LIMIT", 2)
     clock = VirtualClock()

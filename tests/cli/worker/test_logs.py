@@ -24,6 +24,7 @@ async def flaky(ctx: aj.JobContext, text: str) -> str:
     return text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("logger", "level", "outcomes"),
     [
@@ -71,6 +72,7 @@ def test_attempts_are_logged_on_a_terminal(shell: Shell, cli: Cli, option: str, 
     assert (run["id"].encode() in output) is is_logged
 
 
+@pytest.mark.slow
 def test_first_start_does_not_log_migrations(shell: Shell) -> None:
     output = shell("worker", "--burst").stderr
     assert "Worker started" in output

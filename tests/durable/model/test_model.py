@@ -89,6 +89,7 @@ class TestSimulation:
             rng = Random(seed)
             interrupt_repeatedly(rng, [first, *rng.choices(list(Interruption), k=rng.randint(1, 3))])
 
+    @pytest.mark.slow
     @pytest.mark.parametrize(
         ("owner", "name", "mutant", "interruption", "violation"),
         [

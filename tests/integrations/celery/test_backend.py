@@ -66,6 +66,7 @@ print("sqlalchemy.orm" in sys.modules, CeleryObserver(app) and "sqlalchemy.orm" 
     assert subprocess.check_output([sys.executable, "-c", script], text=True) == "False True\n"
 
 
+@pytest.mark.slow
 def test_rejected_task_is_reported_as_failed(sqlite_url: str) -> None:
     script = """
 import asyncio, sys, celery.exceptions, actorjobs as aj

@@ -220,6 +220,7 @@ def plain(): ...
 """
 
 
+@pytest.mark.slow
 def test_worker_extensions_are_noted_and_extreme_limits_are_migrated(run: Run, tmp_path: Path) -> None:
     (tmp_path / "extended.py").write_text(WORKER_EXTENSIONS, encoding="utf-8")
     output = run("actorjobs", "migrate", "celery", "extended:app", "--to", "moved.py")
@@ -251,6 +252,7 @@ app.conf.beat_schedule = {
 """
 
 
+@pytest.mark.slow
 def test_schedules_get_valid_names_and_async_tasks_are_noted(run: Run, tmp_path: Path) -> None:
     (tmp_path / "free.py").write_text(FREE_FORM, encoding="utf-8")
     output = run("actorjobs", "migrate", "celery", "free:app", "--to", "moved.py")

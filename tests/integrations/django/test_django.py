@@ -67,6 +67,7 @@ def test_jobs(tmp_path: Path) -> None:
     run_cases(f"sqlite:///{tmp_path}/django.db", "job_cases", "durable_cases", "transaction_cases", "view_cases")
 
 
+@pytest.mark.slow
 def test_views_and_test_helpers_in_memory() -> None:
     run_cases("sqlite:///:memory:", "helper_cases", "view_cases.Managing")
 

@@ -87,6 +87,7 @@ async def test_repeated_answer_does_not_approve_the_next_call(sqlite_url: str) -
         assert (await handle.run()).result == "REFUND1 denied"
 
 
+@pytest.mark.slow
 async def test_secret_fields_of_a_tool_result_are_redacted(sqlite_url: str) -> None:
     class Card(BaseModel):
         number: str = Field(repr=False)
@@ -363,6 +364,7 @@ async def test_agent_works_outside_a_handler() -> None:
     assert (await build_agent().run("a b")).output == "A B"
 
 
+@pytest.mark.slow
 @both_kinds
 async def test_fake_context_records_the_steps(kind: str) -> None:
     job = define(build_handler(build_agent(), "a", kind))

@@ -45,7 +45,7 @@ async def deploy(url: str, old: dict[str, Any], new: dict[str, Any]) -> Report:
     return await run_to_completion(url, handler)
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new"),
     [({}, {"model": "v2"}), ({}, {"toolset": "billing"}), ({}, {"events": consume}), ({"events": consume}, {})],

@@ -81,6 +81,7 @@ async def test_zeros_are_collected_before_a_backlog_fails_without_waiting_for_th
     assert BROKER_CONNECTED.name not in exporter.totals
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_prometheus_exporter")
 async def test_worker_starts_if_the_collection_hangs(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
@@ -94,6 +95,7 @@ async def test_worker_starts_if_the_collection_hangs(
     released.set()
 
 
+@pytest.mark.slow
 async def test_first_scrape_has_no_duplicate_series(make_runtime: MakeRuntime) -> None:
     from opentelemetry.exporter.prometheus import PrometheusMetricReader
     from prometheus_client import generate_latest

@@ -134,6 +134,7 @@ def test_every_alert_has_a_severity_summary_and_action(file: Path) -> None:
             assert set(rule["annotations"]) == {"summary", "action"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", RULE_FILES, ids=lambda file: file.name)
 def test_every_rule_is_tested(file: Path) -> None:
     tests = yaml.safe_load(file.with_stem(f"{file.stem}_test").read_text())["tests"]

@@ -47,6 +47,7 @@ def test_port_in_use_raises_a_clear_error() -> None:
             metrics_prometheus.MetricsServer(port=port).start()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(MeterProvider, "add_metric_reader"), reason="needs opentelemetry-sdk 1.43")
 def test_existing_meter_provider_is_served_and_keeps_its_readers() -> None:
     # In this process, other tests have imported the Prometheus exporter.

@@ -78,6 +78,7 @@ def make_runtime(runs_url: str, measured: Measured) -> MakeRuntime:
     return make
 
 
+@pytest.mark.slow
 async def test_successful_run_is_measured(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work):
         run = await work.dispatch(Work())
@@ -104,6 +105,7 @@ async def test_successful_run_is_measured(make_runtime: MakeRuntime, measured: M
         assert measured.total(name) == 0, name
 
 
+@pytest.mark.slow
 async def test_retries_are_counted(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work):
         await (await work.dispatch(Work(n=2))).result(timeout=60)
@@ -119,6 +121,7 @@ async def test_retries_are_counted(make_runtime: MakeRuntime, measured: Measured
     assert measured.total("actorjobs.run.duration") == 1
 
 
+@pytest.mark.slow
 async def test_dead_letters_are_counted(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work, slow):
         for run in (await work.dispatch(Work(n=9)), await slow.dispatch(Work())):
@@ -273,6 +276,7 @@ async def test_lost_lease_is_counted(make_runtime: MakeRuntime, measured: Measur
     assert measured.total("actorjobs.retries") == 0
 
 
+@pytest.mark.slow
 async def test_stale_settlement_is_counted(make_runtime: MakeRuntime, measured: Measured) -> None:
     started = asyncio.Event()
     may_finish = asyncio.Event()
@@ -350,6 +354,7 @@ async def test_attributes_match_the_catalog(make_runtime: MakeRuntime, measured:
             assert not any(str(value).startswith("tenant-") for value in point.attributes.values())
 
 
+@pytest.mark.slow
 async def test_buckets_match_the_catalog(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work):
         await (await work.dispatch(Work())).result(timeout=60)
@@ -361,6 +366,7 @@ async def test_buckets_match_the_catalog(make_runtime: MakeRuntime, measured: Me
     assert LONG_SECONDS[-1] == 3600
 
 
+@pytest.mark.slow
 async def test_units_and_descriptions_match_the_catalog(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work):
         await (await work.dispatch(Work())).result(timeout=60)
@@ -386,6 +392,7 @@ async def test_runtimes_that_share_a_provider_are_summed(tmp_path: Path, measure
     assert measured.values("actorjobs.runs", QUEUE) == {"work": 3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("provider", [None, api.NoOpMeterProvider()])
 async def test_without_an_sdk_nothing_is_measured(
     make_runtime: MakeRuntime, provider: Any, monkeypatch: pytest.MonkeyPatch
@@ -397,6 +404,7 @@ async def test_without_an_sdk_nothing_is_measured(
     assert created == []
 
 
+@pytest.mark.slow
 async def test_disabled_sdk_measures_nothing(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OTEL_SDK_DISABLED", "true")
     created: list[object] = []

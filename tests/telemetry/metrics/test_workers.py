@@ -70,6 +70,7 @@ def make_runtime(runs_url: str) -> MakeRuntime:
     return make
 
 
+@pytest.mark.slow
 async def test_slot_and_backlog_gauges(make_runtime: MakeRuntime) -> None:
     measured = Measured()
     latch = Latch()
@@ -89,6 +90,7 @@ async def test_slot_and_backlog_gauges(make_runtime: MakeRuntime) -> None:
         await measured.until(lambda: measured.total("actorjobs.worker.slots") == 0)
 
 
+@pytest.mark.slow
 async def test_age_is_reported_by_reason_for_waiting(make_runtime: MakeRuntime, every_url: str) -> None:
     make_runtime = partial(make_runtime, store=every_url)
     measured = Measured()
@@ -123,6 +125,7 @@ async def test_large_paused_backlog_hides_no_other_run(
         assert set(await client.store.runs.oldest_ages(["work"])) == {("work", "paused"), ("work", "no_worker")}
 
 
+@pytest.mark.slow
 async def test_depth_is_reported_without_ages_if_their_query_fails(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -169,6 +172,7 @@ async def test_worker_without_metrics_is_not_the_reporter(make_runtime: MakeRunt
         assert silent.is_open
 
 
+@pytest.mark.slow
 async def test_older_worker_without_metadata_is_assumed_to_report(make_runtime: MakeRuntime) -> None:
     """Two workers that start together must not both report the backlog."""
     measured = Measured()
@@ -303,6 +307,7 @@ async def test_blocked_loop_shows_as_lag(make_runtime: MakeRuntime) -> None:
         await measured.until(lambda: measured.points("actorjobs.worker.loop.lag")[0].max > 1.0)
 
 
+@pytest.mark.slow
 async def test_client_records_no_loop_lag(make_runtime: MakeRuntime) -> None:
     client = Measured()
     worker = Measured()

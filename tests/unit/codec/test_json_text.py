@@ -119,6 +119,7 @@ circular: list[Any] = []
 circular.append(circular)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "path", "reason"),
     [
@@ -222,6 +223,7 @@ def test_rejects_value_that_raises_when_read(value: Any, error_name: str) -> Non
     assert error_message(value) == f"payload raised {error_name} when it was read."
 
 
+@pytest.mark.slow
 def test_encoding_many_nulls_takes_linear_time() -> None:
     """Any `null` may hide a NaN. A quadratic search for it would take hours here."""
     codec.encode([{"id": n, "x": None, "y": [1.5, "a"]} for n in range(200_000)], limit=10**9)
@@ -230,6 +232,7 @@ def test_encoding_many_nulls_takes_linear_time() -> None:
 # --- parse -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [
@@ -292,6 +295,7 @@ def test_strict_json_is_read_exactly(text: str | bytes, value: Any) -> None:
     assert type(codec.parse(text)) is type(value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("digits", [5_000, 20_000_000])
 def test_huge_number_is_rejected_quickly(digits: int) -> None:
     """Converting the digits to an integer would take hours."""
@@ -307,6 +311,7 @@ def test_parse_errors_never_include_the_input() -> None:
         assert_not_chained(raised.value)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=60) | st.text(max_size=60) | json_values.map(json.dumps))
 def test_parse_returns_a_value_or_raises_payload_invalid(text: str | bytes) -> None:
     try:
