@@ -563,6 +563,7 @@ async def test_large_insert_returns_one_result_per_envelope(store: Store, monkey
     assert (await store.runs.count_by_state(EVERYTHING))[RunState.QUEUED] == 11
 
 
+@pytest.mark.slow
 async def test_invalid_envelope_in_a_later_chunk_leaves_no_runs(store: Store) -> None:
     valid = [envelope() for _ in range(5000)]
     with pytest.raises(InvalidOption, match=r"^Envelope 5000: priority"):

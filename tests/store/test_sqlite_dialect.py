@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 import pytest
-from sqlalchemy import literal, select
+from sqlalchemy import literal, select, text
 
 from actorjobs._model.claims import ClaimRequest
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
@@ -17,7 +17,7 @@ from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from tests.store.conformance.claim import ids
 from tests.store.conformance.support import JOB, OWNER, QUEUE, accepted, envelope, later, take
-from tests.store.support import fetch, read_row, write_row
+from tests.store.support import execute, fetch, read_row, write_row
 
 HOUR = 3600
 
@@ -83,6 +83,15 @@ async def test_corrupt_run_is_quarantined_and_the_other_runs_are_claimed(store: 
     assert (row.state, row.attempt) == (RunState.DEAD_LETTERED, 0)
     assert row.reason == "corrupt: the run cannot be claimed (TypeError)"
     assert [(await read_row(store, run_id)).finished_at for run_id in untouched] == [None] * 3
+
+
+async def test_run_whose_claim_violates_a_constraint_is_quarantined(store: Store) -> None:
+    rejected, intact = await accepted(store, envelope(priority=9), envelope())
+    trigger = """CREATE TRIGGER reject BEFORE UPDATE ON actorjobs_runs
+    WHEN new.state = 'running' AND new.priority = 9 BEGIN SELECT RAISE(ABORT, 'rejected'); END"""
+    await execute(store, text(trigger))
+    assert ids(await take(store)) == [intact]
+    assert (await store.runs.get(rejected)).reason == "corrupt: the run cannot be claimed (IntegrityError)"
 
 
 async def test_claim_error_that_no_run_has_caused_is_raised(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:

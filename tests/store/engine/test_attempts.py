@@ -100,11 +100,13 @@ async def test_settlement_stores_the_details_of_a_failed_attempt(store: Store) -
     claim = await taken(store, max_attempts=3)
     await write_limit(store, claim.run_id, "limited")
     error = ErrorInfo(name="ValueError", message="Invalid.")
-    await end(store, replace(claim, max_attempts=7), Outcome.FAILED, timeout=2.5, error=error, log="[]")
+    await end(store, replace(claim, max_attempts=7), Outcome.FAILED, timeout=2.5, error=error, log="[]", actor="a[1]")
     row = await read_row(store, claim.run_id)
     assert (row.max_attempts, row.attempt_timeout, row.partition_key, row.seq) == (7, 2.5, "", claim.seq + 1)
     assert row.error_group is not None
-    assert await fetch(store, select(attempts.c.next_state, attempts.c.log)) == [("retrying", "[]")]
+    assert row.actor is None  # Only a first success is recorded in the run's row.
+    query = select(attempts.c.next_state, attempts.c.log, attempts.c.actor)
+    assert await fetch(store, query) == [("retrying", "[]", "a[1]")]
 
 
 async def test_success_stores_the_version_of_the_code_that_returned_the_result(stores: Stores, every_url: str) -> None:

@@ -11,9 +11,9 @@ from actorjobs._support.clock import VirtualClock
 from actorjobs.errors import DuplicateRun
 from tests.store.conformance.features.dependencies import after
 from tests.store.conformance.features.uniqueness import PAYLOAD, dispatch_duplicate, unique
-from tests.store.conformance.support import accepted, brought_to, cancel_run, envelope, later, taken
+from tests.store.conformance.support import accepted, brought_to, cancel_run, end, envelope, later, taken
 from tests.store.databases import write_limit
-from tests.store.support import end_with_journal, fail_with_compensation, read_last_event, read_row
+from tests.store.support import end_with_journal, fail_with_compensation, read_last_event, read_row, record_step
 
 UNIQUE = {"payload": PAYLOAD, "unique": Unique().to_json()}
 
@@ -95,10 +95,14 @@ async def test_run_that_is_blocked_again_needs_no_unique_key(store: Store) -> No
 async def test_run_resumes_without_its_key_only_to_finish_a_compensation(store: Store) -> None:
     compensating = await fail_with_compensation(store, "pending", **UNIQUE)
     compensated = await fail_with_compensation(store, **UNIQUE)
+    interrupted = await taken(store, **UNIQUE)
+    await record_step(store, interrupted, state="pending")
+    await end(store, interrupted, Outcome.FAILED, permanent=True)
     await accepted(store, unique())
     assert (await store.runs.reopen(compensating.run_id, None, None)).state is RunState.QUEUED
-    with pytest.raises(DuplicateRun):
-        await store.runs.reopen(compensated.run_id, None, None, force=True)
+    for claim in (compensated, interrupted):
+        with pytest.raises(DuplicateRun):
+            await store.runs.reopen(claim.run_id, None, None, force=True)
 
 
 async def test_reopened_run_takes_the_key_of_its_original_period(store: Store, clock: VirtualClock) -> None:

@@ -10,9 +10,10 @@ from sqlalchemy import select
 
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import NextAttempt
-from actorjobs._model.journal import Entry, Wait
+from actorjobs._model.journal import Entry, RunKey, Wait
 from actorjobs._model.lifecycle import RESULT_REJECTED, Suspension
 from actorjobs._model.run import BatchState, Outcome, RunState, new_id
+from actorjobs._store.durable.inbox import Message
 from actorjobs._store.lifecycle import unblocking
 from actorjobs._store.records import UnblockResult
 from actorjobs._store.reports import Dependency
@@ -109,6 +110,21 @@ async def test_full_page_of_dependents_asks_for_another_call(
     assert (list_due(result), result.has_more) == (dependents, True)
 
 
+async def test_runs_that_cannot_advance_do_not_fill_the_page_of_a_sweep(
+    store: Store, foreign: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(unblocking, "BATCH_SIZE", 2)
+    dead = await brought_to(store, RunState.DEAD_LETTERED)
+    await accepted(store, after(dead.id), after(await store.batches.open(new_id(), "import")))
+    dependents: list[str] = []
+    for client in (foreign, store):
+        dependency = await taken(client)
+        dependents += await accepted(client, after(dependency.run_id))
+        await end(client, dependency)
+    result = await sweep(store)
+    assert (list_due(result), result.has_more) == (dependents[1:], False)
+
+
 async def test_dependents_are_found_beyond_the_first_rows_of_the_table(store: Store) -> None:
     [waiting] = await accepted(store, envelope())
     await accepted(store, *(after(waiting) for _ in range(unblocking.SMALL_TABLE_ROWS)))
@@ -127,6 +143,18 @@ async def test_run_that_awaits_a_result_is_resumed(store: Store, advance: Advanc
     await end(store, parent, Outcome.SUSPENDED, delay=3600, suspension=Suspension(awaits=("wait",)))
     await end(store, child)
     assert await advance(store, child.run_id) == UnblockResult(due=(NextAttempt(parent.queue, JOB, parent.run_id, 2),))
+
+
+async def test_sweep_delivers_a_message_that_raced_with_the_dispatch_of_its_recipient(store: Store) -> None:
+    recipient = await taken(store)
+    wait = Wait(Entry("wait", "wait"), ("approval",), (), is_new=True, is_due=False, is_cancelable=True)
+    await store.journal.wait([(recipient.fence, wait)])
+    await end(store, recipient, Outcome.SUSPENDED, delay=3600, suspension=Suspension(awaits=("wait",)))
+    message = Message(id=new_id(), recipient=RunKey(job=JOB, key="k"), name="approval", value="1", expires_in=60)
+    await store.inbox.send([message])
+    await write_row(store, recipient.run_id, idempotency_key="k")
+    result = await sweep(store)
+    assert (list_due(result), result.has_more) == ([recipient.run_id], True)
 
 
 # Batches

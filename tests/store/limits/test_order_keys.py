@@ -96,6 +96,18 @@ async def test_backfill_leaves_the_key_that_a_newer_release_has_assigned(stores:
     assert rows[0].partition_key == ""
 
 
+async def test_backfill_ignores_runs_outside_the_order(store: Store, foreign: Store) -> None:
+    use_limits(store, limit=[ORDERED])
+    run_ids = await accepted_without_partition(foreign, for_customer("a"))
+    run_ids += await accepted_without_partition(
+        store, for_customer("a", queue=OTHER_QUEUE), for_customer("a", job="suite:unknown"), for_customer("a")
+    )
+    for new in run_ids:
+        await write_row(store, new, attempt=1)
+    await store.ordering.keys.backfill()
+    assert [(await read_row(store, new)).order_key for new in run_ids] == [None, None, None, "customer=a"]
+
+
 async def test_keys_are_found_for_unfinished_runs_that_are_not_yet_due(store: Store) -> None:
     use_limits(store, ORDERED)
     due, delayed, canceled = await accepted(store, for_customer("a"), for_customer("b", delay=60), for_customer("c"))

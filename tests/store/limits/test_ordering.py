@@ -126,6 +126,16 @@ async def test_runs_are_parked_behind_a_retry_and_unparked_one_by_one(store: Sto
     assert await list_parked(store, run_ids) == [False, False, True]
 
 
+async def test_parking_affects_only_one_queue_and_namespace(store: Store, foreign: Store) -> None:
+    await start_worker(store, ORDERED)
+    use_limits(foreign, ORDERED)
+    await park_behind_retry(store, "a", 1)
+    run_ids = await accepted(store, for_customer("a"), for_customer("a", queue=OTHER_QUEUE))
+    run_ids += await accepted(foreign, for_customer("a"))
+    await claim_all(store)
+    assert await list_parked(store, run_ids) == [True, False, False]
+
+
 async def test_head_in_another_queue_blocks_its_key(store: Store) -> None:
     await start_worker(store, ORDERED)
     _, second = await accepted(store, for_customer("a", queue=OTHER_QUEUE), for_customer("a"))

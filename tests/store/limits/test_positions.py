@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import pytest
+
 import actorjobs as aj
 from actorjobs._model.claims import Claim
 from actorjobs._model.run import Outcome, RunState
 from actorjobs._store.limits.positions import OrderStatus
+from actorjobs._store.schema.tables import OrderRank
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from tests.store.conformance.features.limits import accepted
+from tests.store.conformance.support import accepted as accepted_without_partition
 from tests.store.conformance.support import cancel_run, end, ending, later, settle
 from tests.store.limits.support import claim_all, claim_ids, for_customer, start_worker
+from tests.store.support import read_row
 
 ORDERED = aj.Ordered(by="customer")
 HOLDING = aj.Ordered(by="customer", on_dead_letter="hold")
@@ -121,3 +126,26 @@ async def test_runs_without_a_value_neither_wait_for_nor_overtake_each_other(sto
     assert await store.limits.heads(run_ids) == {}
     assert await claim_ids(store) == run_ids
     assert not (await store.limits.order_status(run_ids[0])).is_overtaken
+
+
+async def test_positions_of_foreign_and_canceled_runs_block_nothing(
+    store: Store, foreign: Store, clock: VirtualClock
+) -> None:
+    _, foreign_run = await dead_letter_head(foreign, clock, HOLDING)
+    await foreign.runs.reschedule(foreign_run, later(clock.now(), 60), None)
+    await start_worker(store, HOLDING, owner="own")
+    canceled, free = await accepted(store, for_customer("a"), for_customer("a"))
+    await store.runs.reschedule(canceled, later(clock.now(), 60), None)
+    await cancel_run(store, canceled)
+    assert await claim_ids(store, "own") == [free]
+
+
+@pytest.mark.parametrize(("customer", "key"), [(None, KEY), ("b", "customer=b")])
+async def test_replay_inherits_the_key_unless_it_has_its_own(
+    store: Store, clock: VirtualClock, customer: str | None, key: str
+) -> None:
+    head, _ = await dead_letter_head(store, clock, ORDERED)
+    accept = accepted_without_partition if customer is None else accepted
+    [replay] = await accept(store, for_customer(customer, replay_of=head.run_id))
+    row = await read_row(store, replay)
+    assert (row.order_key, row.order_at, row.order_rank) == (key, head.available_at, OrderRank.PINNED)
