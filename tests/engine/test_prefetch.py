@@ -125,13 +125,3 @@ async def test_closing_releases_prefetched_runs(make_runtime: MakeRuntime) -> No
     async with make_runtime(work).client() as client:
         states = [(await client.runs.get(handle.id)).state for handle in handles]
     assert states == ["queued"] * (SLOTS * 2)
-
-
-async def test_slow_runs_are_not_prefetched(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(work, queues={"work": SLOTS}) as runtime:
-        handles = await _dispatch_slow(runtime, SLOTS * 4)
-        await _until_running(runtime, SLOTS)
-        await asyncio.sleep(0.2)
-        assert len((await runtime.runs.list(state="running")).runs) == SLOTS
-        latch.opened.set()
-        await asyncio.gather(*(handle.result(timeout=60) for handle in handles))

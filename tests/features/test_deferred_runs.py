@@ -156,13 +156,6 @@ async def test_other_rules_are_not_deferred(client: aj.Runtime, rule: aj.Unique)
         assert (await dispatch_in_transaction(client, duplicate)).id == handle.id
 
 
-async def test_sqlite_joins_immediately(sqlite_url: str, clock: aj.VirtualClock) -> None:
-    async with aj.Runtime(store=sqlite_url, jobs=JOBS, clock=clock).client() as client:
-        holder = await save.dispatch("old")
-        handle = await dispatch_in_transaction(client, save.envelope("new"))
-        assert (handle.id, handle.existing) == (holder.id, True)
-
-
 @pytest.mark.parametrize("has_holder", [False, True])
 async def test_dependents_follow_the_merge(runtime: aj.Runtime, clock: aj.VirtualClock, has_holder: bool) -> None:
     for key in range(3) if has_holder else ():

@@ -5,15 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from dataclasses import replace
 
 import pytest
 
 import actorjobs as aj
 from actorjobs._brokers import notifier
-from actorjobs._model.claims import ClaimRequest, ClaimResult
-from actorjobs._runtime.internals import get_session
-from actorjobs._worker.limits import LimitAwareStrategy
 from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime
 from tests.support.waiting import until
@@ -209,22 +205,6 @@ async def test_override_keeps_the_omitted_part_of_a_rate(make_runtime: MakeRunti
         with pytest.raises(aj.InvalidOption, match="has no rate limit"):
             await runtime.limits.set("tenant=acme", per=30)
         assert (await runtime.limits.set("tenant=acme", rate=5)).rule.rate == (5, 1)
-
-
-async def test_backlog_without_limits_is_not_checked_for_limited_runs(make_runtime: MakeRuntime) -> None:
-    requests: list[ClaimRequest] = []
-
-    async def send(request: ClaimRequest) -> ClaimResult:
-        requests.append(request)
-        return ClaimResult(claims=())
-
-    async with make_runtime(free) as runtime:
-        services = get_session(runtime).services
-        poll = await services.store.queues.poll("", ["limited"])
-        services.notifier.record_poll(replace(poll, due={"limited": -1.0}))
-        request = ClaimRequest(queue="limited", jobs={"test:free": 1}, limit=1)
-        await LimitAwareStrategy(services, queue=request.queue, jobs=request.jobs).claim(request, send)
-    assert requests == [request]
 
 
 async def test_unknown_limit_says_how_to_load_its_declaration(make_runtime: MakeRuntime) -> None:

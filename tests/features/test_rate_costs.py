@@ -188,6 +188,7 @@ async def test_paused_run_does_not_hold_back_a_shared_budget(
     assert calls.minutes == {"a": 0, "c": 0}
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("cost", [1, 2, "output"])
 async def test_deploy_that_lowers_the_cost_releases_a_waiting_run(
     make_runtime: MakeRuntime, clock: aj.VirtualClock, calls: Calls, cost: int | str

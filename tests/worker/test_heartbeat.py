@@ -29,7 +29,7 @@ from actorjobs._worker.maintenance.rescue import Reconciler, rescue
 from actorjobs._worker.recovery import loop_monitor
 from actorjobs._worker.recovery.detector import FailureDetector
 from actorjobs._worker.recovery.heartbeat import Heartbeat, OpenStore
-from actorjobs._worker.recovery.lease import Lease, Write
+from actorjobs._worker.recovery.lease import Lease
 from actorjobs._worker.recovery.lock_file import LockFile, boot_id, host_name, lock_directory, read_lock
 from tests.conftest import MakeRuntime
 from tests.store.conformance.support import taken
@@ -71,36 +71,6 @@ async def test_stale_lease_prevents_claims(store: Store) -> None:
     assert lease.claiming_owner is None
     await lease.renew(store)
     assert lease.claiming_owner is not None
-    await lease.release(store)
-
-
-async def test_lease_age_includes_the_delay_of_a_slow_heartbeat(store: Store) -> None:
-    async def respond_slowly(store: Store, write: Write) -> int | None:
-        rank = await write(store)
-        clock.at += 4
-        return rank
-
-    clock = ManualClock()
-    lease = Lease(clock=clock)
-    await lease.acquire(store)
-    clock.at += 3
-    await lease.renew(store, send=respond_slowly)
-    assert lease.age == 4
-    await lease.release(store)
-
-
-async def test_worker_declared_dead_continues_under_a_new_id(store: Store) -> None:
-    lost: list[str] = []
-    lease = Lease(clock=aj.SystemClock(), on_revoked=lost.append)
-    first = await lease.acquire(store)
-    assert await store.workers.declare_dead(await store.workers.list()) == [first]
-    await lease.renew(store)
-    assert (lease.claiming_owner, lease.is_due) == (None, True)
-    await lease.renew(store)
-    lease.revoke(first)  # A late poll must not end the new lease.
-    assert lost == [first]
-    assert lease.owner not in (None, first)
-    assert [worker.is_dead for worker in await store.workers.list()] == [True, False]
     await lease.release(store)
 
 

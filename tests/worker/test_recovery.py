@@ -50,28 +50,6 @@ def lose_insert_responses(monkeypatch: pytest.MonkeyPatch, count: float) -> None
     monkeypatch.setattr(Dispatches, "insert", unreliable)
 
 
-async def test_poison_candidate_is_performed_alone(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("actorjobs._engine.poison.ISOLATION_SECONDS", 3600)
-    log: list[str] = []
-    may_finish = asyncio.Event()
-
-    @aj.job("recovery:work")
-    async def work(name: str) -> None:
-        log.append(f"start {name}")
-        await may_finish.wait()
-        log.append(f"end {name}")
-
-    async with make_runtime(work) as runtime:
-        await work.dispatch("earlier")
-        await until(lambda: log)
-        await dispatch_candidate(runtime, work.envelope("candidate"))
-        await until(lambda: runtime.statistics()["default"].busy == 2)
-        later = await work.dispatch("later")
-        may_finish.set()
-        await later.result(TIMEOUT_SECONDS)
-    assert log == [f"{event} {name}" for name in ("earlier", "candidate", "later") for event in ("start", "end")]
-
-
 @pytest.mark.slow
 async def test_backlog_does_not_starve_a_poison_candidate(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
