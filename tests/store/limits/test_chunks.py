@@ -13,7 +13,7 @@ from actorjobs._jobs.definition import Definition
 from actorjobs._model.claims import Claim, ClaimResult
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._store.limits import claims
-from actorjobs._store.limits.chunks import MAX_CHUNK_LENGTH, select_members
+from actorjobs._store.limits.chunks import select_members
 from actorjobs._store.sql.partitions import ChunkRow
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
@@ -21,6 +21,9 @@ from tests.store.conformance.features.limits import OTHER, accepted
 from tests.store.conformance.support import JOB, QUEUE, envelope
 from tests.store.limits.support import claim_all, claim_once, start_worker, use_limits
 from tests.store.support import write_row
+
+MAX_LENGTH = 16 * 1024 * 1024
+"""The documented limit for the payloads of one chunk."""
 
 
 class Item(BaseModel):
@@ -48,9 +51,9 @@ def row(run_id: str, lost_attempts: int = 0, timeout: float | None = None, lengt
         pytest.param([], "", id="empty"),
         pytest.param([row("a", lost_attempts=1), row("b")], "a", id="lost leader"),
         pytest.param([row("a"), row("b", lost_attempts=1), row("c")], "ac", id="lost follower"),
-        pytest.param([row("a", timeout=5), row("b", length=MAX_CHUNK_LENGTH), row("c", timeout=5)], "ac", id="timeout"),
-        pytest.param([row("a", length=MAX_CHUNK_LENGTH - 1), row("b"), row("c")], "ab", id="total length"),
-        pytest.param([row("a", length=MAX_CHUNK_LENGTH + 1), row("b")], "a", id="large leader"),
+        pytest.param([row("a", timeout=5), row("b", length=MAX_LENGTH), row("c", timeout=5)], "ac", id="timeout"),
+        pytest.param([row("a", length=MAX_LENGTH - 1), row("b"), row("c")], "ab", id="total length"),
+        pytest.param([row("a", length=MAX_LENGTH + 1), row("b")], "a", id="large leader"),
     ],
 )
 def test_runs_share_a_call_only_if_they_are_alike_and_fit(rows: list[ChunkRow], members: str) -> None:

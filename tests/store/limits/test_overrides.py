@@ -43,6 +43,7 @@ async def test_resume_closes_the_breakers_of_one_key_or_name(store: Store, forei
         return [usage.key for usage in await client.limits.exhausted(["api=a", "api=b", "api2=a"])]
 
     await store.limits.set("api", lambda rule: rule)
+    await store.limits.set("a_i", lambda rule: rule, resume=True)  # An underscore is not a wildcard.
     assert await list_open(store) == ["api=a", "api=b", "api2=a"]
     await store.limits.set("api=a", lambda rule: rule, resume=True)
     assert await list_open(store) == ["api=b", "api2=a"]
