@@ -308,15 +308,17 @@ async def test_previous_attempt_is_read_only_for_a_retry_and_is_optional(engine:
     assert await previous_attempt(engine.services, row_to_claim("a", attempt=2)) is None
 
 
+@pytest.mark.usefixtures("real_time_budgets")
 async def test_slow_store_delays_a_lookup_only_until_its_timeout(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(executor_module, "ATTEMPT_LOOKUP_TIMEOUT", 1)
     engine.clock.replace_real_time(monkeypatch)
     engine.store.may_respond.clear()
     attempt = await engine.executor.begin(row_to_claim("a", attempt=2), Slot("actor"), RunningAttempt)
     lookups = asyncio.gather(previous_attempt(engine.services, attempt.claim), restart_actors(engine.services, attempt))
-    await engine.clock.advance(1)
+    await engine.clock.advance(0.75)
+    assert not lookups.done()
+    await engine.clock.advance(0.25)
     assert lookups.result() == [None, True]
 
 

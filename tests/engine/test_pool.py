@@ -461,11 +461,11 @@ class TestActors:
         assert actors.events == ["start 1", "check 1", "stop 1", "start 2"]
         assert (find_actor(engine, "a").number, engine.outcomes) == (2, [])
 
+    @pytest.mark.usefixtures("real_time_budgets")
     async def test_run_is_released_if_a_check_times_out_and_no_replacement_starts(
         self, engine: Engine, actors: Actors, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         engine.clock.replace_real_time(monkeypatch)
-        monkeypatch.setattr(pool_module, "IS_ALIVE_TIMEOUT", 5)
         await engine.start_pool(make_actor=actors)
         actors.hang("check")
         actors.hang("start")

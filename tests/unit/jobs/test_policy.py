@@ -147,6 +147,7 @@ async def test_anything_but_true_denies_access(decide: Callable[[Access], Any]) 
 
 
 @pytest.mark.parametrize(("seconds", "is_allowed"), [(4.75, True), (5, False)])
+@pytest.mark.usefixtures("real_time_budgets")
 async def test_slow_decision_denies_access(monkeypatch: pytest.MonkeyPatch, seconds: float, is_allowed: bool) -> None:
     def block(_access: Access) -> bool:
         clock.skip(seconds)
@@ -158,7 +159,6 @@ async def test_slow_decision_denies_access(monkeypatch: pytest.MonkeyPatch, seco
 
     clock = SettlingClock()
     clock.replace_real_time(monkeypatch, policy_module)
-    monkeypatch.setattr(policy_module, "POLICY_TIMEOUT", 5)
     assert await Guard(Policy(block)).may_read(RUN) is is_allowed
     deciding = asyncio.create_task(Guard(Policy(wait)).may_read(RUN))
     await clock.advance(seconds)

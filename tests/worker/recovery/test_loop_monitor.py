@@ -31,8 +31,7 @@ async def clock(monkeypatch: pytest.MonkeyPatch) -> SettlingClock:
 
 
 @pytest.fixture
-async def monitor(clock: SettlingClock, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LoopMonitor]:
-    monkeypatch.setattr(loop_monitor, "WARN_AFTER_SECONDS", 1.0)
+async def monitor(clock: SettlingClock, real_time_budgets: None) -> AsyncIterator[LoopMonitor]:
     monitor = LoopMonitor(find_run)
     monitor.start()
     yield monitor
