@@ -5,13 +5,21 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
+from functools import cache
 
 import pytest
-from sqlalchemy import Connection, create_engine
+from sqlalchemy import Connection, create_engine, event
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from actorjobs._store.commit_hooks import OBSERVED_OPTION, after_transaction, is_commit_observed, watch_transaction
+from actorjobs._store import commit_hooks
+from actorjobs._store.commit_hooks import (
+    OBSERVED_OPTION,
+    after_transaction,
+    is_commit_observed,
+    listen_to_sessions,
+    watch_transaction,
+)
 
 
 @pytest.fixture
@@ -116,3 +124,23 @@ def test_only_commits_of_sessions_and_framework_connections_are_observed(
         assert not is_commit_observed(driver_connection)
     assert not is_commit_observed(connection)
     assert is_commit_observed(connection.execution_options(**{OBSERVED_OPTION: True}))
+
+
+def test_first_callback_can_be_registered_by_a_listener_of_the_application(monkeypatch: pytest.MonkeyPatch) -> None:
+    """SQLAlchemy fails a commit if a listener is added while its listeners are being called."""
+
+    class FreshSession(Session):
+        """A stand-in for `Session` in a process that has not added its listeners yet."""
+
+    def dispatch_in_another_session(_session: Session) -> None:
+        with FreshSession() as other:
+            after_transaction(other, outcomes.append)
+
+    outcomes: list[bool] = []
+    monkeypatch.setattr("sqlalchemy.orm.Session", FreshSession)
+    monkeypatch.setattr(commit_hooks, "_listen", cache(commit_hooks._listen.__wrapped__))
+    listen_to_sessions()
+    event.listen(FreshSession, "after_commit", dispatch_in_another_session)
+    with FreshSession() as session:
+        session.commit()
+    assert outcomes == [False]

@@ -47,6 +47,14 @@ def test_next_tick_is_a_whole_second_in_utc(expression: str) -> None:
     assert tick.isoformat() == "2027-06-01T07:00:00+00:00"
 
 
+@pytest.mark.parametrize("second", [0, 1, 2, 57, 58, 59])
+@pytest.mark.parametrize("day", ["2027-03-28", "2027-10-31"], ids=["spring", "fall"])
+def test_tick_at_an_offset_change_is_found_from_any_second(day: str, second: int) -> None:
+    now = datetime.fromisoformat(f"{day}T00:59:{second:02}Z")
+    ticks = islice(Cron("0 * * * *", "Europe/Berlin").ticks_after(now), 2)
+    assert [f"{tick:%H:%M:%S}" for tick in ticks] == ["01:00:00", "02:00:00"]
+
+
 def test_expression_never_fires_after_the_last_representable_date() -> None:
     with pytest.raises(InvalidOption, match="never fires after 9999-12-31"):
         Cron("0 7 * * *").next_after(datetime(9999, 12, 31, 12, tzinfo=UTC))
