@@ -17,6 +17,7 @@ from tests.telemetry.support.measured import Measured
 async def report() -> None: ...
 
 
+@pytest.mark.slow
 async def test_doctor_reports_only_overdue_schedules(every_url: str, make_runtime: MakeRuntime) -> None:
     async with make_runtime(report, store=every_url).client() as runtime:
         store = runtime.store

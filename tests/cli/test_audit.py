@@ -13,6 +13,7 @@ import typer
 from tests.cli.conftest import Cli, Shell
 
 
+@pytest.mark.slow
 def test_commands_are_audited_and_exported(cli: Cli, shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("USER", "another-user")
     monkeypatch.delenv("SUDO_USER", raising=False)

@@ -72,6 +72,7 @@ def test_logs_prints_redacted_and_escaped_lines(cli: Cli, run_id: str) -> None:
     assert cli("runs", "logs", run_id, "--attempt", "9")[1].startswith("No logs.")
 
 
+@pytest.mark.slow
 def test_show_prints_redacted_steps_and_messages(cli: Cli, run_id: str) -> None:
     assert cli("runs", "send", run_id, "note", '{"amount": 5, "signature": "signed-by-ada"}')[0] == 0
     shown = cli.json("runs", "show", run_id)

@@ -18,6 +18,7 @@ APP = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("empty_store")
 def test_keys_are_generated_and_rotated(shell: Shell, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     (shell.directory / "locked_shop.py").write_text(textwrap.dedent(APP), encoding="utf-8")

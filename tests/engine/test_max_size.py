@@ -84,6 +84,7 @@ async def test_direct_call_uses_the_limit_of_its_job() -> None:
         await Measure().perform(Document(text=2 * LARGE), fake_context())
 
 
+@pytest.mark.slow
 async def test_every_kind_of_dispatch(every_url: str) -> None:
     document = Document(text=LARGE)
     async with aj.Runtime(store=every_url, jobs=[echo, count, default, Measure]) as runtime:

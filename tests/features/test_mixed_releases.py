@@ -23,6 +23,7 @@ def by_account(arguments: Any) -> Any:
     return arguments["account"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by", ["account", by_account])
 async def test_new_parameter_waits_only_if_it_has_a_value(
     make_runtime: MakeRuntime, clock: aj.VirtualClock, by: Any

@@ -216,6 +216,7 @@ async def test_operators_limit_on_a_tenant_does_not_replace_its_budget(
     assert calls.minutes == {"a": 0, "b": 1}
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("options", [{}, {"delay": 5}])
 @pytest.mark.parametrize("tokens", [-1, 101, 1.5, True, None, "5"])
 async def test_invalid_cost_is_refused(make_runtime: MakeRuntime, tokens: object, options: dict[str, Any]) -> None:
@@ -363,6 +364,7 @@ def get_provider(arguments: dict[str, Any]) -> object:
     return arguments.get("provider")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     "limit",
     [

@@ -78,6 +78,7 @@ async def test_run_without_a_dispatch_key_uses_its_id(make_runtime: MakeRuntime)
         assert await handle.result(timeout=60) == handle.id
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("job", [read_key, fulfill, parent], ids=["run", "step", "child"])
 async def test_replay_keeps_the_key(make_runtime: MakeRuntime, job: Any) -> None:
     async with make_runtime(read_key, fulfill, parent) as runtime:

@@ -166,6 +166,7 @@ async def test_replaced_run_joins_the_trace_of_its_new_dispatch(
     assert [attempt.trace_id for attempt in attempts] == list_trace_ids(traces)
 
 
+@pytest.mark.slow
 async def test_page_logs_and_cli_show_the_trace_of_each_attempt(
     traces: Traces,
     sqlite_url: str,

@@ -37,6 +37,7 @@ def list_issues(page: str) -> list[str]:
     return [title for title in titles if title not in ("Clock", "Disk")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_survivor", [False, True])
 async def test_stopped_worker_is_one_issue(tmp_path: Path, has_survivor: bool) -> None:
     async with aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", jobs=[order, slow]).client() as runtime:
@@ -147,6 +148,7 @@ async def test_queue_without_a_worker_has_no_time_to_drain(sqlite_url: str, cloc
     assert not re.search(r"[>\s]40 s", page)  # The clock warning can end in ".40 s".
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_busy", [False, True])
 async def test_unknown_job_leads_the_issue_of_a_late_queue(sqlite_url: str, clock: VirtualClock, is_busy: bool) -> None:
     @aj.job("overview:sleep", queue="orders")

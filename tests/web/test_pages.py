@@ -229,6 +229,7 @@ async def test_unchanged_form_replays_the_same_payload(shop: Shop) -> None:
     assert (await shop.runtime.runs.get(new)).payload == payload
 
 
+@pytest.mark.slow
 async def test_search_finds_matching_runs(shop: Shop) -> None:
     paid = await shop.finished_run(1042)
     failed = await shop.finished_run(-3)
@@ -381,6 +382,7 @@ async def test_dead_letter_is_replayed_with_a_corrected_payload(shop: Shop) -> N
     assert (new.payload["id"], new.payload["email"], new.payload["pin"]) == (4, "ann@example.org", SECRET)
 
 
+@pytest.mark.slow
 async def test_bulk_actions_apply_to_selected_or_all_matching_runs(shop: Shop) -> None:
     failed = [await shop.finished_run(-number) for number in (1, 2, 3)]
     confirmation = await shop.text("/runs/bulk", action="retry", scope="all", q="state:dead_lettered")
@@ -494,6 +496,7 @@ async def test_error_group_is_replayed(shop: Shop) -> None:
     assert "has no failing runs" in await shop.text("/errors/0123456789abcdef", 404)
 
 
+@pytest.mark.slow
 async def test_limits_are_overridden_and_restored(shop: Shop) -> None:
     await shop.post("/limits/set", key="job=shop:order", concurrency="0", reason="the bank is closed")
     assert "the bank is closed" in await shop.text("/limits")
@@ -508,6 +511,7 @@ async def test_limits_are_overridden_and_restored(shop: Shop) -> None:
     assert (await waiting.result(60)).total == 1
 
 
+@pytest.mark.slow
 async def test_queues_are_paused_resumed_and_scaled(shop: Shop) -> None:
     await shop.post("/queues/orders/pause", reason="the bank is closed")
     assert "the bank is closed" in await shop.text("/queues")

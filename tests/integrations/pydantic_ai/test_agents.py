@@ -50,6 +50,7 @@ def fail_at(target: str, error: BaseException) -> Any:
     return lambda name: do(name, error if name == target else None)
 
 
+@pytest.mark.slow_variants
 @both_kinds
 async def test_approval_suspends_the_run_and_repeats_nothing(every_url: str, kind: str) -> None:
     job = define(build_handler(build_agent(), "a, refund", kind))

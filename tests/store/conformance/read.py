@@ -75,6 +75,7 @@ class Reading(StoreFixtures):
         assert await find_ids(store) == []
         assert await foreign.runs.get(run.id) == run
 
+    @pytest.mark.slow
     async def test_unknown_or_malformed_id_is_not_found(self, store: Store) -> None:
         run = await brought_to(store, RunState.QUEUED)
         for garbage in GARBAGE:
@@ -216,6 +217,7 @@ class Reading(StoreFixtures):
         }.items():
             assert await find_ids(store, search=search) == expected, search
 
+    @pytest.mark.slow
     async def test_search_finds_fields_at_any_depth(self, store: Store) -> None:
         number, text, inner, _ = await accepted(
             store,
@@ -229,6 +231,7 @@ class Reading(StoreFixtures):
         assert await find_ids(store, search="id:1042") == []
         assert await find_ids(store, search='order_id:"1042"', payload={"note": "x"}) == [text]
 
+    @pytest.mark.slow
     @pytest.mark.core
     async def test_search_finds_last_error(self, store: Store) -> None:
         claim = await taken(store, max_attempts=5)
@@ -370,6 +373,7 @@ class Reading(StoreFixtures):
         await take(store, queue="q", limit=1)
         assert await store.runs.count_ahead(await store.runs.get(late), 100) == 1
 
+    @pytest.mark.slow
     async def test_summary_changes_when_run_changes(self, store: Store, foreign: Store) -> None:
         await brought_to(foreign, RunState.QUEUED)
         runs = {state: await brought_to(store, state) for state in RunState}

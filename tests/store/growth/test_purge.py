@@ -43,6 +43,7 @@ async def keep_for_dependent(store: Store, run_ids: list[str]) -> None:
     await add_rows(store, dependencies, [{"depends_on_id": run_id} for run_id in run_ids], dependent_id=dependent)
 
 
+@pytest.mark.slow
 async def test_backlog_starves_no_other_kind_of_record(store: Store, clock: VirtualClock) -> None:
     await add_runs(store, 100)
     await add_batches(store, 1, members=100)
