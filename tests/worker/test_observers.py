@@ -21,6 +21,7 @@ from actorjobs._jobs.middleware import Observer
 from actorjobs._model.run import Accepted, ErrorInfo, Outcome
 from tests.conftest import MakeRuntime
 from tests.store.conformance.support import JOB, QUEUE, ending, envelope, row_to_claim
+from tests.support.engine import SettlingClock
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
 
@@ -208,6 +209,17 @@ async def test_blocking_sync_observer_is_logged_once(caplog: pytest.LogCaptureFi
     [record] = [record for record in caplog.records if ".blocks blocked the event loop for" in record.getMessage()]
     assert record.levelname == "WARNING"
     assert "secret" not in record.getMessage()
+
+
+@pytest.mark.parametrize(("seconds", "is_logged"), [(0.09, False), (0.11, True)])
+async def test_sync_observer_may_block_the_loop_briefly(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, seconds: float, is_logged: bool
+) -> None:
+    clock = SettlingClock()
+    clock.replace_real_time(monkeypatch, observers_module)
+    async with open_observers(lambda _observation: clock.skip(seconds)) as observers:
+        publish(observers, "one")
+    assert ("blocked the event loop" in caplog.text) is is_logged
 
 
 async def slow_async(_observation: aj.types.Observation) -> None:

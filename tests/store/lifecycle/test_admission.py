@@ -139,6 +139,16 @@ async def test_only_a_replay_repeats_a_compensated_run_and_it_gets_a_new_dedupli
     assert (await read_row(store, replay)).deduplication_key not in (None, failed.deduplication_key)
 
 
+async def test_replay_of_a_compensated_run_renews_the_key_of_the_duplicate_that_it_replaces(store: Store) -> None:
+    failed = await fail_with_compensation(store)
+    rule = Unique(while_="queued", on_conflict="replace")
+    [duplicate] = await accepted(store, unique(rule))
+    key = (await read_row(store, duplicate)).deduplication_key
+    results = await store.dispatches.insert([unique(rule, replay_of=failed.run_id)])
+    assert results == [Accepted(run_id=duplicate, existing=True, replaced=True)]
+    assert (await read_row(store, duplicate)).deduplication_key not in (None, key, failed.deduplication_key)
+
+
 async def test_run_with_an_unfinished_compensation_cannot_be_replayed(store: Store) -> None:
     failed = await fail_with_compensation(store, "pending")
     [error] = await store.dispatches.insert([envelope(replay_of=failed.run_id)])
