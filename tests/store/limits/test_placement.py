@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from actorjobs._jobs.options.limits import Concurrency, Limit, Ordered
+import actorjobs as aj
 from actorjobs._store.store import Store
 from tests.store.conformance.support import accepted
-from tests.store.limits.support import claim_all, for_customer, start_worker
+from tests.store.limits.support import claim_all, for_customer, start_worker, use_limits
 
 
 @pytest.mark.parametrize("tenant", [None, "acme"])
-@pytest.mark.parametrize("limit", [Concurrency(1, by="customer"), Ordered(by="customer")], ids=["concurrency", "order"])
-async def test_run_that_predates_a_limit_shares_its_key_with_later_runs(
-    store: Store, limit: Limit, tenant: str | None
+async def test_run_that_predates_its_limits_gets_the_partition_of_a_new_dispatch(
+    store: Store, tenant: str | None
 ) -> None:
-    await accepted(store, for_customer("ada", tenant=tenant))
-    await start_worker(store, limit)
-    await accepted(store, for_customer("ada", tenant=tenant), for_customer("grace", tenant=tenant))
-    assert sorted(claim.payload for claim in await claim_all(store)) == [
-        '{"customer":"ada","units":1}',
-        '{"customer":"grace","units":1}',
-    ]
+    await accepted(store, for_customer("ada", tenant=tenant, priority=7))
+    limits = [aj.Concurrency(1, by="tenant"), aj.Rate(5, per=60, by="customer")]
+    await start_worker(store, *limits, fair_by="tenant")
+    [claim] = await claim_all(store)
+    placement = use_limits(store, *limits, fair_by="tenant").place(for_customer("ada", tenant=tenant, priority=7))
+    assert claim.partition_key == placement.partition_key
