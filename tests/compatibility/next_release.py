@@ -11,7 +11,7 @@ import actorjobs
 from actorjobs._store.schema.tables import HEAD
 from actorjobs._store.sql.migrate import MIGRATIONS, REVISIONS
 
-NEXT = f"{int(HEAD) + 1:04d}"
+NEXT = str(int(HEAD) + 1)
 MIGRATION = f'''"""Add a region to runs."""
 
 import sqlalchemy as sa
