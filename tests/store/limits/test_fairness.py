@@ -26,6 +26,14 @@ def test_virtual_time_follows_the_last_served_key_and_other_keys_keep_theirs() -
     assert [state.get_virtual_time(key) for key in ("a", "idle", "new")] == [2.5, 7.0, 2.0]
 
 
+def test_key_that_was_idle_does_not_starve_the_others() -> None:
+    state = FairQueueState()
+    state.record(choose({partition("idle"): ["1"]}, Capacity(1, {}), state))
+    state.record(choose({partition("busy"): ["2", "3", "4", "5", "6"]}, Capacity(5, {}), state))
+    candidates = {partition("busy"): ["busy1", "busy2"], partition("idle"): ["idle1", "idle2", "idle3", "idle4"]}
+    assert choose(candidates, Capacity(4, {}), state).run_ids == ["idle1", "busy1", "idle2", "busy2"]
+
+
 def test_blocked_run_costs_its_fairness_key_nothing() -> None:
     state = FairQueueState(virtual_time=3.0)
     assert choose({partition("a", "full"): ["1"]}, Capacity(1, {"full": 0}), state) == Choice([], 3.0, {})
