@@ -178,6 +178,18 @@ async def test_first_unblocked_duplicate_takes_the_key_and_the_dependents_of_the
     assert [claim.run_id for claim in await take(store)] == [first]
 
 
+async def test_unblocked_duplicates_compete_in_the_order_of_their_dispatches(store: Store, clock: VirtualClock) -> None:
+    dependency = await taken(store)
+    # An envelope gets its ID when it is built, so these IDs are not in the order of the dispatches.
+    third, first, second = (unique_after(dependency.run_id, REPLACE, PAYLOAD | {"n": n}) for n in (3, 1, 2))
+    await accepted(store, first)
+    await clock.advance(1)
+    await accepted(store, second, third)
+    await end(store, dependency)
+    assert [attempt.run_id for attempt in (await unblock(store, dependency.run_id)).due] == [first.id]
+    assert (await store.runs.get(first.id)).payload["n"] == 3
+
+
 async def test_unblocked_run_replaces_only_a_waiting_duplicate_and_only_on_request(store: Store) -> None:
     dependency = await taken(store)
     rules = {"running": REPLACE, "replaced": REPLACE, "kept": Unique(("email",))}
