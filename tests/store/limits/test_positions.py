@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 import pytest
 
 import actorjobs as aj
 from actorjobs._model.claims import Claim
 from actorjobs._model.run import Outcome, RunState
-from actorjobs._store.limits.positions import OrderStatus
+from actorjobs._store.limits.positions import OrderStatus, Position
 from actorjobs._store.schema.tables import OrderRank
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
@@ -149,3 +151,20 @@ async def test_replay_inherits_the_key_unless_it_has_its_own(
     [replay] = await accept(store, for_customer(customer, replay_of=head.run_id))
     row = await read_row(store, replay)
     assert (row.order_key, row.order_at, row.order_rank) == (key, head.available_at, OrderRank.PINNED)
+
+
+def test_positions_sort_by_due_time_insertion_time_sequence_and_id() -> None:
+    early = datetime(2030, 1, 1, tzinfo=UTC)
+    late = datetime(2030, 1, 2, tzinfo=UTC)
+    positions = [
+        Position(id=run_id, order_key=KEY, order_at=order_at, order_inserted_at=inserted_at, insert_seq=insert_seq)
+        for order_at, inserted_at, insert_seq, run_id in [
+            (early, early, None, "e"),
+            (early, early, 0, "f"),
+            (early, early, 1, "d"),
+            (early, early, 2, "c"),
+            (early, late, 1, "b"),
+            (late, early, 1, "a"),
+        ]
+    ]
+    assert sorted(reversed(positions), key=lambda position: position.sort_key) == positions
