@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from datetime import UTC, datetime
 from typing import Any, get_args
 
 import pytest
@@ -14,28 +13,14 @@ from actorjobs._jobs import policy as policy_module
 from actorjobs._jobs.dispatch.routing import ExternalPublisher, external_publisher
 from actorjobs._jobs.policy import Access, Action, Guard, PolicyFailed, Resource
 from actorjobs._jobs.tenant import request_tenant
-from actorjobs._model.run import Envelope, Run, RunState
+from actorjobs._model.run import Envelope
 from actorjobs.errors import PolicyDenied
 from tests.support.engine import SettlingClock
+from tests.unit.model.support import make_run
 
-NOW = datetime(2030, 1, 1, tzinfo=UTC)
 TARGET: dict[str, Any] = {"tenant": "acme", "job": "mail:send", "queue": "mail"}
 ENVELOPE = Envelope(**TARGET)
-RUN = Run(
-    **TARGET,
-    id="a",
-    namespace="default",
-    version=1,
-    state=RunState.QUEUED,
-    priority=4,
-    payload=None,
-    constructor_args={},
-    max_attempts=1,
-    inserted_at=NOW,
-    available_at=NOW,
-    tags=(),
-    meta={},
-)
+RUN = make_run(**TARGET, id="a")
 OPERATIONS = {(action, resource) for action in get_args(Action) for resource in get_args(Resource)}
 
 
