@@ -16,16 +16,19 @@ class Coverage:
         data.read()
         self._tests_by_line: dict[Path, dict[int, set[str]]] = defaultdict(dict)
         self._line_counts: Counter[str] = Counter()
+        self._import_lines: dict[Path, set[int]] = defaultdict(set)
         for name in data.measured_files():
             for line, contexts in data.contexts_by_lineno(name).items():
                 # pytest-cov names a context after the test and its phase, as in `test_id|setup`.
                 tests = {context.rpartition("|")[0] for context in contexts if context}
                 self._tests_by_line[Path(name)][line] = tests
                 self._line_counts.update(tests)
+                if "" in contexts:  # The line was executed outside any test.
+                    self._import_lines[Path(name)].add(line)
 
     def find_reaching_tests(self, mutant: Mutant) -> set[str]:
-        """Return the tests that execute a mutant's statement."""
-        if mutant.statement_lines is None:
+        """Return the tests that execute a mutant's statement, or all tests if an import does."""
+        if mutant.statement_lines is None or not self._import_lines[mutant.path].isdisjoint(mutant.statement_lines):
             return set(self._line_counts)
         tests_by_line = self._tests_by_line[mutant.path]
         return set().union(*(tests_by_line.get(line, ()) for line in mutant.statement_lines))
