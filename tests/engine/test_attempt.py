@@ -159,6 +159,12 @@ async def test_supervisor_has_the_last_word_and_keeps_its_context(engine: Engine
     assert attempt.ctx.run_id == "run"
 
 
+async def test_attempt_whose_handler_never_started_can_be_cleaned_up(engine: Engine) -> None:
+    attempt = new_attempt(engine)
+    attempt.break_cycles()
+    assert attempt.ctx.run_id == "run"
+
+
 async def test_abandoned_handler_still_counts_as_executing_after_its_settlement(engine: Engine) -> None:
     attempt = await start_attempt(engine, timeout=1)
     await engine.clock.advance(7)

@@ -240,6 +240,8 @@ async def test_confirmed_poison_is_dead_lettered_without_a_call(engine: Engine) 
     decision = settlement.decision
     assert (engine.started, settlement.outcome) == (["a"], "lost")
     assert (decision.state, decision.reason, decision.lost_attempts) == ("dead_lettered", "poison", POISON_THRESHOLD)
+    assert settlement.error is not None
+    assert settlement.error.name == "WorkerLost"
 
 
 @pytest.mark.parametrize("column", ["payload", "checkpoint", "constructor_args", "meta"])

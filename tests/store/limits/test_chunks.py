@@ -52,6 +52,7 @@ def row(run_id: str, lost_attempts: int = 0, timeout: float | None = None, lengt
         pytest.param([row("a", lost_attempts=1), row("b")], "a", id="lost leader"),
         pytest.param([row("a"), row("b", lost_attempts=1), row("c")], "ac", id="lost follower"),
         pytest.param([row("a", timeout=5), row("b", length=MAX_LENGTH), row("c", timeout=5)], "ac", id="timeout"),
+        pytest.param([row("a"), row("b"), row("c", timeout=5)], "ab", id="timeout of the leader"),
         pytest.param([row("a", length=MAX_LENGTH - 1), row("b"), row("c")], "ab", id="total length"),
         pytest.param([row("a", length=MAX_LENGTH + 1), row("b")], "a", id="large leader"),
     ],

@@ -6,7 +6,7 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._jobs.partition_key import PartitionKey
-from actorjobs._model.run import Outcome
+from actorjobs._model.run import After, Outcome
 from actorjobs._store.limits import claims
 from actorjobs._store.limits.placement import set_partition_keys
 from actorjobs._store.schema.tables import OrderRank
@@ -106,6 +106,15 @@ async def test_backfill_ignores_runs_outside_the_order(store: Store, foreign: St
         await write_row(store, new, attempt=1)
     await store.ordering.keys.backfill()
     assert [(await read_row(store, new)).order_key for new in run_ids] == [None, None, None, "customer=a"]
+
+
+async def test_blocked_run_gets_no_key_from_a_backfill(store: Store) -> None:
+    use_limits(store, ORDERED)
+    [dependency] = await accepted(store, for_customer("a"))
+    [blocked] = await accepted_without_partition(store, for_customer("a", after=[After(id=dependency)]))
+    await write_row(store, blocked, attempt=1)
+    await store.ordering.keys.backfill()
+    assert (await read_row(store, blocked)).order_key is None
 
 
 async def test_keys_are_found_for_unfinished_runs_that_are_not_yet_due(store: Store) -> None:

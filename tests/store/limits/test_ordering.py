@@ -192,6 +192,20 @@ async def test_periodic_sweep_is_throttled_after_its_first_round(
     assert await claim_ids(store) == [parked]
 
 
+async def test_idle_worker_completes_its_first_sweep_without_a_pause(
+    store: Store, open_store: OpenStore, clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await start_worker(store, ORDERED)
+    await park_behind_retry(store, "a")
+    await park_behind_retry(store, "b")
+    pacing = replace(get_pacing(clock), defers_ordered_runs=True)
+    monkeypatch.setattr("actorjobs._store.context.get_pacing", lambda _: pacing)
+    monkeypatch.setattr(ordering, "SWEEP_BATCH_SIZE", 1)
+    restarted = await open_store("default", clock)
+    await start_worker(restarted, ORDERED, owner="restarted")
+    assert [(await claim_once(restarted, "restarted")).next_due for _ in range(3)] == [0, 0, 60]
+
+
 async def test_parked_runs_are_released_when_the_order_is_removed(store: Store) -> None:
     await start_worker(store, ORDERED)
     _, *parked = await park_behind_retry(store, "a", 3)

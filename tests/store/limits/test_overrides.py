@@ -139,3 +139,11 @@ async def test_demand_counts_the_runs_that_a_budget_affords_in_order(
         "customer=a": Demand(next_cost=1, units=12, affordable=4),
         "customer=b": Demand(next_cost=10, units=10, affordable=3),
     }
+
+
+async def test_demand_counts_one_unit_for_a_run_without_a_cost(store: Store) -> None:
+    use_limits(store, aj.Rate(10, by="customer"))
+    await accepted(store, for_customer("a", 5), for_customer("a", 5))
+    limiters = {"customer=a": Limiter(rule=Rule(rate=(10, 1.0), is_weighted=True))}
+    demands = await store._database.read(lambda connection: measure_demand(connection, "default", limiters))
+    assert demands == {"customer=a": Demand(next_cost=1, units=2, affordable=2)}

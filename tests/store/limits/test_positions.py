@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from itertools import pairwise
 
 import pytest
 
@@ -167,4 +168,4 @@ def test_positions_sort_by_due_time_insertion_time_sequence_and_id() -> None:
             (late, early, 1, "a"),
         ]
     ]
-    assert sorted(reversed(positions), key=lambda position: position.sort_key) == positions
+    assert all(first.sort_key < second.sort_key for first, second in pairwise(positions))
