@@ -99,6 +99,7 @@ async def test_cancels_running_runs_and_notifies_waiters(make_runtime: MakeRunti
                 await handle.result(timeout=60)
 
 
+@pytest.mark.slow
 async def test_respects_rate_and_limit(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(many)
     async with runtime.client():
@@ -233,6 +234,7 @@ class OddOnly:
         return bool(access.run.meta["number"] % 2)
 
 
+@pytest.mark.slow
 async def test_policy_is_checked_per_run(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(many, policy=OddOnly())
     async with runtime.client():

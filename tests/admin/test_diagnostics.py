@@ -119,6 +119,7 @@ async def test_reports_stuck_handlers_that_hold_all_slots(
     assert hanging[0].id in advice
 
 
+@pytest.mark.slow
 async def test_finds_late_runs_behind_many_others(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"FEW": 0, "SCAN_SECONDS": 0.0, "FIRST_WINDOW": 1}.items():
         monkeypatch.setattr(pagination, name, value)
@@ -276,6 +277,7 @@ async def test_check_pending_compares_the_journal_with_the_code(
     assert (report.incompatible, report.unchecked) == ((), {"test:pay": ["approval", "log", "paid at", "ship 7"]})
 
 
+@pytest.mark.slow
 async def test_check_pending_reports_incompatible_payloads(make_runtime: MakeRuntime) -> None:
     @aj.job("test:wait", queue="waiting", version=3)
     async def newer(payload: Work) -> None: ...

@@ -276,6 +276,7 @@ def test_invalid_input_is_reported_without_a_traceback(
     assert "secret-canary" not in errors + output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variable", "value", "expected"),
     [

@@ -88,6 +88,7 @@ async def test_wrong_types_are_rejected_with_advice(value: Any, advice: str) -> 
         await aj.Producer(value).open()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("later", "message"),
     [

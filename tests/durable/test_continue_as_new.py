@@ -82,6 +82,7 @@ async def test_each_generation_has_its_own_journal_and_children(runtime: aj.Runt
     assert [entry.event for entry in await runtime.runs.history(run.id)].count("continued") == 2
 
 
+@pytest.mark.slow
 async def test_each_generation_has_its_own_keys(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     run = await pages.dispatch(Page(number=1))
     await clock.advance(1)
@@ -148,6 +149,7 @@ async def test_later_generation_compensates_on_cancel(runtime: aj.Runtime, clock
     assert ((await run.run()).state, done[2:]) == ("canceled", ["refund 2"])
 
 
+@pytest.mark.slow
 async def test_cancel_during_last_step_reaches_next_generation(every_url: str, clock: aj.VirtualClock) -> None:
     @aj.job("generations:endless")
     async def endless(ctx: aj.DurableContext) -> None:

@@ -43,6 +43,7 @@ async def test_each_step_has_its_own_tries(every_url: str) -> None:
     assert [(step.failures, step.tries) for step in finished.steps.values()] == [(2, 3)] * 3
 
 
+@pytest.mark.slow
 async def test_step_options_override_the_retry_policy_of_the_job(sqlite_url: str) -> None:
     @aj.job("durable:job", retry=ONCE)
     async def job(ctx: aj.DurableContext) -> None:

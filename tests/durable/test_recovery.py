@@ -391,6 +391,7 @@ async def test_sleep_after_a_failure_does_not_cause_empty_retries(sqlite_url: st
     assert (run.state, run.failures) == ("dead_lettered", 1)
 
 
+@pytest.mark.slow
 async def test_refund_after_the_except_block_forbids_a_retry(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         with suppress(aj.StepFailed):
@@ -510,7 +511,7 @@ async def test_compensation_forbids_a_retry_in_a_sibling_branch(
         assert (await run.run()).state == "succeeded"
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("alert_failures", [0, 1])
 async def test_explain_shows_how_to_repeat_a_caught_failure(sqlite_url: str, alert_failures: int) -> None:
     async def handler(ctx: aj.DurableContext) -> None:

@@ -291,6 +291,7 @@ async def test_refusal_points_to_the_line_of_the_mistake(sqlite_url: str) -> Non
     assert 'note.dispatch("the mistake")' in (await run_to_completion(sqlite_url, handler, note)).error.stack
 
 
+@pytest.mark.slow
 async def test_handler_cannot_succeed_by_catching_a_refusal(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> str:
         with suppress(BaseException):

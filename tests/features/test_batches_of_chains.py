@@ -93,6 +93,7 @@ async def test_existing_run_takes_the_role_of_its_duplicate(make_runtime: MakeRu
         assert await list_results(downloads) == [1]
 
 
+@pytest.mark.slow
 async def test_link_stays_intermediate_when_another_dispatch_does_its_work(make_runtime: MakeRuntime) -> None:
     latest = download.options(unique=aj.Unique(on_conflict="replace"))
     unique = load.options(unique=aj.Unique())

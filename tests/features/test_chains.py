@@ -189,6 +189,7 @@ async def test_the_events_of_a_failed_chain_end_with_its_error(make_runtime: Mak
             await anext(events)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unique", [None, aj.Unique()])
 async def test_chain_never_continues_in_another_chain_with_the_same_key(
     make_runtime: MakeRuntime, unique: aj.Unique | None

@@ -163,6 +163,7 @@ async def test_all_features_work_without_storing_plaintext(runtime: aj.Runtime, 
     assert not await is_stored(runtime, EMAIL)
 
 
+@pytest.mark.slow
 async def test_job_can_opt_out_of_encryption(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     await runtime.runs.send(public.key("today"), "forecast", "rain")
     run = await public.options(idempotency_key="today", delay=0.5).dispatch("weather")
@@ -261,6 +262,7 @@ async def test_rotation_reports_skipped_values(with_keys: OpenRuntime) -> None:
         assert len(await runtime.runs.list(search="1042")) == 3
 
 
+@pytest.mark.slow
 async def test_only_plaintext_fields_are_visible_without_key(with_keys: OpenRuntime, clock: aj.VirtualClock) -> None:
     async with with_keys(OLD):
         run_id = (await order.dispatch(1042, EMAIL)).id

@@ -158,6 +158,7 @@ async def test_batch_is_resumed_after_its_callback_changes(
     assert (member.calls, calls) == ([1], [1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["plain", "step"])
 async def test_refused_dispatch_waits_for_the_newer_release(
     make_runtime: MakeRuntime, clock: aj.VirtualClock, source: str

@@ -189,6 +189,7 @@ async def test_nested_secret_fields_are_redacted(make_runtime: MakeRuntime) -> N
     assert line == f"sent requests={[{'Authorization': REDACTED, 'X-Api-Key': REDACTED, 1: 'kept'}]}"
 
 
+@pytest.mark.slow
 async def test_fields_tracebacks_and_bad_calls_are_kept(make_runtime: MakeRuntime) -> None:
     @aj.job("logs:odd")
     async def odd(ctx: aj.JobContext) -> Card:

@@ -201,6 +201,7 @@ async def test_aiohttp(probe: Probe) -> None:
             await probe.check("operator", "other route")
 
 
+@pytest.mark.slow
 async def test_flask(probe: Probe) -> None:
     app = flask.Flask(__name__)
     ActorJobs(probe.runtime, app, tenant=lambda request: request.args.get("tenant"))

@@ -198,6 +198,7 @@ async def test_thread_that_returns_after_its_cancellation_rolls_back(make_runtim
     assert (run.state, events) == (aj.RunState.CANCELED, ["open", "roll back after AttemptCanceled"])
 
 
+@pytest.mark.slow
 async def test_overrides_and_lifespan_of_the_application(make_runtime: MakeRuntime) -> None:
     @asynccontextmanager
     async def app_lifespan(app: FastAPI) -> AsyncGenerator[dict[str, str]]:

@@ -203,6 +203,7 @@ def test_inline_handler_keeps_the_context_of_its_caller() -> None:
             assert "thread" in g
 
 
+@pytest.mark.slow
 async def test_worker_warns_if_the_factory_was_not_called(sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
     extension = ActorJobs(aj.Runtime(store=sqlite_url, jobs=[mail]))
     async with extension.runtime:

@@ -225,6 +225,7 @@ async def test_a_synchronous_session_works_too(make_runtime: MakeRuntime, tmp_pa
             await echo.dispatch(Work(), tx="nonsense")  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 async def test_dispatch_sync_from_threads_only(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo):
         handle = await asyncio.to_thread(echo.dispatch_sync, Work(n=6))

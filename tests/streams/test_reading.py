@@ -119,6 +119,7 @@ async def test_stream_is_encrypted_rotated_exported_and_erased(every_url: str, m
         assert await stored(runtime) == []
 
 
+@pytest.mark.slow
 async def test_corrupt_stream_is_an_error(make_runtime: MakeRuntime) -> None:
     async with make_runtime(say) as runtime:
         run = await say.dispatch(["a"])

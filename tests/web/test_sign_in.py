@@ -29,6 +29,7 @@ async def create_session(site: Dashboard) -> str:
     return (await make_browser(site).post("/signin", data=ANN)).cookies[SESSION_COOKIE]
 
 
+@pytest.mark.slow
 async def test_session_is_shared_between_processes_until_sign_out(every_url: str) -> None:
     async with aj.Runtime(store=every_url).client() as runtime, aj.Runtime(store=every_url).client() as other_runtime:
         site = Dashboard(runtime, authorize=Tokens(TOKENS))
@@ -89,7 +90,7 @@ async def test_session_reflects_changes_to_its_token(shop: Shop, tmp_path: Path)
         assert await status(site, session_id) == 401
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("headers", "is_secure"),
     [
@@ -159,6 +160,7 @@ async def test_application_login_works_alongside_tokens(shop: Shop) -> None:
     assert await shop.runtime.audit.list(action="sign in failed") == []
 
 
+@pytest.mark.slow
 async def test_sessions_are_rejected_if_the_store_fails(shop: Shop) -> None:
     site = Dashboard(shop.runtime, authorize=Tokens(TOKENS))
     session_id = await create_session(site)

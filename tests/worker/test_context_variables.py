@@ -50,6 +50,7 @@ async def test_app_context_reaches_middleware_and_actors(make_runtime: MakeRunti
     assert seen == {"on_start": "eu", "middleware": "eu", "on_stop": "eu"}
 
 
+@pytest.mark.slow
 async def test_inline_handler_keeps_the_callers_other_variables(make_runtime: MakeRuntime) -> None:
     locale: ContextVar[str] = ContextVar("locale")
 

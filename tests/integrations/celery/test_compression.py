@@ -17,7 +17,7 @@ from actorjobs.integrations.celery._transport.compression import MAX_BODY_BYTES,
 from tests.support.waiting import until
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("name", encoders())
 def test_every_kombu_codec_is_decompressed_up_to_the_limit(name: str) -> None:
     def compressed(size: int) -> Any:

@@ -36,6 +36,7 @@ def url_for(vendor: str, options: dict[str, Any], **config: Any) -> str:
     return build_server_url(ConnectionHandler({"default": {**defaults, **config, "OPTIONS": options}})["default"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("vendor", "options", "query"),
     [

@@ -50,7 +50,7 @@ def fail_at(target: str, error: BaseException) -> Any:
     return lambda name: do(name, error if name == target else None)
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @both_kinds
 async def test_approval_suspends_the_run_and_repeats_nothing(every_url: str, kind: str) -> None:
     job = define(build_handler(build_agent(), "a, refund", kind))
@@ -375,6 +375,7 @@ async def test_fake_context_records_the_steps(kind: str) -> None:
     assert done == ["model 0", "a", "model 1"]
 
 
+@pytest.mark.slow
 @both_kinds
 async def test_inline_dispatcher(kind: str) -> None:
     job = define(build_handler(build_agent(), "a", kind))

@@ -27,6 +27,7 @@ async def first_page(store: Store, **criteria: Any) -> list[str]:
     return sorted(run.id for run in await store.runs.list(RunFilter(**criteria), limit=20, cursor=None))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", [aj.RunState.SUCCEEDED, aj.RunState.DEAD_LETTERED, aj.RunState.QUEUED])
 async def test_small_tenants_are_found_at_once(store: Store, state: aj.RunState) -> None:
     acme, globex = (f"{name}-{store._context.namespace}" for name in ("acme", "globex"))

@@ -70,6 +70,7 @@ async def test_failing_sweep_stops_no_other(store: Store, monkeypatch: pytest.Mo
     assert await store.retention.overdue(KEEP_NOTHING) == AGE.total_seconds()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_batch", [False, True])
 async def test_long_streams_make_transactions_smaller(store: Store, is_in_batch: bool) -> None:
     in_batches = await add_batches(store, 1, members=1) if is_in_batch else [None]
@@ -90,6 +91,7 @@ async def test_other_records_are_deleted_in_bounded_transactions(store: Store, c
     assert await count_rows(store, backlog) == 0
 
 
+@pytest.mark.slow
 async def test_needed_runs_hide_no_newer_ones(store: Store, clock: VirtualClock) -> None:
     run_ids = await add_runs(store, 4 * WINDOW_FACTOR, finished_at=clock.now() - 2 * AGE)
     await keep_for_dependent(store, run_ids)
@@ -109,6 +111,7 @@ async def test_run_that_becomes_needed_outlives_its_half_deleted_batch(store: St
     assert (await count_rows(store, runs), await count_rows(store, batches)) == (2, 0)
 
 
+@pytest.mark.slow
 async def test_stateless_limit_keys_expire_after_an_hour(store: Store, clock: VirtualClock) -> None:
     await add_rows(store, limit_keys, [{"name": f"order={n}"} for n in range(130)], used_at=clock.now())
     await add_rows(store, limit_keys, [{"name": "rate", "state": "{}"}], used_at=clock.now())
@@ -118,6 +121,7 @@ async def test_stateless_limit_keys_expire_after_an_hour(store: Store, clock: Vi
         assert await count_rows(store, limit_keys) == left
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["run", "own retention", "batch"])
 async def test_doctor_reports_overdue_retention(client: aj.Runtime, store: Store, kind: str) -> None:
     if kind == "batch":

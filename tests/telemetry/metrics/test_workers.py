@@ -316,6 +316,7 @@ async def test_client_records_no_loop_lag(make_runtime: MakeRuntime) -> None:
         assert not client.points("actorjobs.worker.loop.lag")
 
 
+@pytest.mark.slow
 async def test_recovered_component_reports_zero(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     def read_state() -> float | None:
         return measured.values("actorjobs.worker.errors", "actorjobs.worker.component").get("heartbeat")

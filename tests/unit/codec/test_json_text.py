@@ -321,6 +321,7 @@ def test_parse_returns_a_value_or_raises_payload_invalid(text: str | bytes) -> N
     assert codec.decode(codec.encode(value)) == value
 
 
+@pytest.mark.slow
 @given(st.text(st.sampled_from('[]{}",:\\u0019.-eEnultrfas \n'), max_size=40))
 def test_parse_handles_almost_valid_json(text: str) -> None:
     try:
