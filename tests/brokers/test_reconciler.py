@@ -157,6 +157,7 @@ async def test_idle_pool_is_backlogged_while_jobs_fill_its_prefetch_window(worke
 async def test_samples_before_and_after_a_gap_are_not_compared(
     gap: str, worker: Worker, rabbit: RecordingBroker, caplog: pytest.LogCaptureFixture
 ) -> None:
+    await worker.receive(notification())  # A probe needs a held message, and must not be sent without a sample.
     set_backlog(worker, runs=3, messages=0)
     await asyncio.sleep(5.1)
     if gap == "lost lease":

@@ -58,3 +58,8 @@ def test_keys_without_a_lead_are_forgotten_when_there_are_too_many(monkeypatch: 
     assert state.fairness_times == {"behind": 1.0, "level": 2.0}
     state.record(Choice([], 2.0, {"ahead": 3.0}))
     assert state.fairness_times == {"ahead": 3.0}
+
+
+def test_runs_without_a_fairness_key_share_the_empty_key() -> None:
+    candidates = {PartitionKey(4, None, ("api",)).format(): ["1"], partition(""): ["2"]}
+    assert choose(candidates, Capacity(2, {}), FairQueueState()).fairness_times == {"": 2.0}

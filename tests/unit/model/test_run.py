@@ -343,3 +343,8 @@ def test_short_id_is_the_first_four_groups() -> None:
     assert is_short_id("019b76da-a800-7000-8000")
     assert not is_short_id("019b76da-a800-7000")
     assert not is_short_id(RUN_ID)
+
+
+def test_new_batch_has_no_runs() -> None:
+    batch = BatchInfo(id=RUN_ID, name="import", state=BatchState.OPEN, created_at=NOON)
+    assert (batch.done, batch.failed, batch.total) == (0, 0, 0)
