@@ -15,11 +15,11 @@ from textwrap import dedent, indent
 import pytest
 
 import actorjobs as aj
-from actorjobs._jobs.durable.analysis.lint import Violation, lint
+from actorjobs._jobs.durable.analysis.lint import Findings, Violation, lint
 from actorjobs._runtime.runtime import get_definitions
 
 HEADER = """\
-import asyncio, contextlib
+import asyncio, contextlib, functools
 from asyncio import gather as together
 import anyio
 from pydantic import BaseModel
@@ -39,20 +39,20 @@ async def retry(ctx):
     await retry(ctx)
 """
 
-Lint = Callable[[str], list[Violation]]
+Lint = Callable[[str], Findings]
 
 
 @pytest.fixture
 def run_lint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lint]:
     """Return a function that imports a module and lints its job `handler`."""
 
-    def run(code: str) -> list[Violation]:
+    def run(code: str) -> Findings:
         (tmp_path / "linted").mkdir()
         for name, text in {"__init__": "", "helpers": HELPERS, "jobs": code}.items():
             (tmp_path / "linted" / f"{name}.py").write_text(text, encoding="utf-8")
         monkeypatch.syspath_prepend(tmp_path)  # pyright: ignore[reportUnknownMemberType]
         runtime = aj.Runtime(jobs=[import_module("linted.jobs").handler])
-        return lint(get_definitions(runtime)[name] for name in runtime.job_names).violations
+        return lint(get_definitions(runtime)[name] for name in runtime.job_names)
 
     yield run
     for name in ("linted", "linted.helpers", "linted.jobs"):
@@ -268,21 +268,182 @@ SAMPLES = {name: as_handler(body) for name, body in BODIES.items()} | {
 }
 
 
-@pytest.mark.parametrize("sample", SAMPLES)
-def test_reports_exactly_the_marked_lines(run_lint: Lint, sample: str) -> None:
-    code = HEADER + SAMPLES[sample]
+KEY_BODIES = {
+    "arguments": """
+        await ctx.step("a", work, ctx.idempotency_key)  # !aj.current_context().idempotency_key
+        await ctx.step("b", work, key=f"{ctx.idempotency_key}:b")  # !lambda: charge(
+        await ctx.compensate("c", work, *[ctx.idempotency_key + ":refund"])  # !inside the step
+        await ctx.options(timeout=1).step("d", work, **{"key": str(ctx.idempotency_key)})  # !inside the step
+        ctx.step_sync("e", functools.partial(work, ctx.idempotency_key))  # !inside the step
+        await ctx.step("f", lambda key=ctx.idempotency_key: work(key))  # !inside the step
+        await ctx.step("g", work, {item: ctx.idempotency_key[:8] for item in items})  # !inside the step
+        await ctx.step("h", work, aj.current_context().idempotency_key)  # !inside the step
+        await ctx.step(*("i", work, ctx.idempotency_key))  # !inside the step
+        await ctx.dispatch("j", handler, [ctx.idempotency_key])  # !child's handler
+        await ctx.gather(*(ctx.step(f"k {item}", work, ctx.idempotency_key) for item in items))  # !inside the step
+        await ctx.gather(*map(lambda name: ctx.step(name, work, ctx.idempotency_key), "lm"))  # !inside the step
+        patient = ctx.options(timeout=60)
+        await patient.step("n", work, ctx.idempotency_key)  # !inside the step
+        await ctx.step("ignored", work, ctx.idempotency_key)  # actorjobs: ignore
+        await ctx.step(f"named {ctx.idempotency_key}", work, ctx, ctx.run_id, items.idempotency_key)
+        await items.step("not a context", work, ctx.idempotency_key)
+    """,
+    "variables": """
+        key: str = ctx.idempotency_key
+        derived, cents = key.upper(), 5
+        await ctx.step("a", work, derived)  # !
+        await ctx.step("b", work, cents)
+        first, *rest = key.split("-")
+        await ctx.step("c", work, rest)  # !
+        print(named := key)
+        text = "refund:"
+        text += named
+        await ctx.step("d", work, text)  # !
+        headers, keys, order = {}, [], Order()
+        headers["Idempotency-Key"] = order.key = key
+        keys.append(key)
+        await ctx.step("e", work, headers)  # !
+        await ctx.step("f", work, order)  # !
+        await ctx.step("g", work, order.id)
+        for item in keys:
+            await ctx.step(f"h {item}", work, item)  # !
+        with contextlib.nullcontext(key) as entered:
+            await ctx.step("i", work, entered)  # !
+        match keys:
+            case [matched]:
+                await ctx.step("j", work, matched)  # !
+        await ctx.step("k", work, [key for key in items])
+        result = await ctx.step("l", work, key)  # !
+        await ctx.step("m", work, result)
+    """,
+    "order of assignments": """
+        key = previous = None
+        await ctx.step("before", work, key)
+        if items:
+            key = ctx.idempotency_key
+        else:
+            await ctx.step("other branch", work, key)
+        await ctx.step("after", work, key)  # !
+        while items:
+            await ctx.step(f"next iteration {items.pop()}", work, previous)  # !
+            previous = key
+        try:
+            key = await ctx.step("own key", lambda: ctx.idempotency_key)
+        except aj.StepFailed:
+            await ctx.compensate("not yet replaced", work, key)  # !
+        key = ctx.uuid("key")
+        await ctx.step("replaced", work, key)
+    """,
+    "closures": """
+        async def captures():
+            await work(key)
+        async def calls():
+            await captures()
+        async def has_default(value=ctx.idempotency_key): ...
+        later = lambda: work(key)
+        key = ctx.idempotency_key
+        await ctx.step("a", lambda: work(key))  # !
+        await ctx.step("b", captures)  # !
+        await ctx.step("c", functools.partial(calls))  # !
+        await ctx.step("d", lambda: has_default())  # !
+        await ctx.step("e", later)  # !
+    """,
+    "reads inside steps": """
+        key = ctx.idempotency_key
+        def read():
+            return ctx.idempotency_key
+        async def assigns():
+            key = read()
+            await ctx.dispatch(handler, [key, ctx.idempotency_key])
+            await assigns()
+        async def shadows(key):
+            ctx = aj.current_context()
+            await work(key, ctx.idempotency_key)
+        stored = lambda: work(ctx.idempotency_key)
+        await ctx.step("a", lambda: work(key=ctx.idempotency_key))
+        await ctx.step("b", assigns)
+        await ctx.step("c", functools.partial(shadows, 1))
+        await ctx.step("d", stored)
+        await ctx.step("e", lambda key: work(key, read()), 1)
+        await ctx.step("f", work, read)
+        await ctx.step("called outside", work, read())  # !
+    """,
+}
+KEY_MODULES = {
+    "helpers": """
+        def traced(function):
+            @functools.wraps(function)
+            def wrapper(*args, **kwargs):
+                return function(*args, **kwargs)
+            return wrapper
+
+        def derive(ctx):
+            return f"{ctx.idempotency_key}:charge"
+
+        def describe(ctx):
+            print(ctx.idempotency_key)
+            return ctx.job
+
+        def pay(ctx, cents, *args, **kwargs):
+            ctx.step_sync("cents", print, cents)
+            ctx.step_sync("args", print, *args)  # !
+            ctx.step_sync("kwargs", print, **kwargs)  # !
+            pay(ctx, cents, *args, **kwargs)
+
+        @aj.job("job")
+        @traced
+        def handler(order: Order, context: aj.DurableContext) -> None:
+            context.step_sync("a", print, derive(context))  # !
+            context.step_sync("b", print, describe(context))
+            context.step_sync("c", derive, context)
+            pay(context, 5, context.idempotency_key, key=context.idempotency_key)
+    """,
+    "job class": """
+        class handler(aj.DurableJob[Order, None]):
+            name = "job"
+
+            async def perform(self, order, context):
+                self.key = context.idempotency_key
+                await context.step("a", self.charge, order)
+                await context.step("b", self.charge, self.key)  # !
+                await self.pay(context, order, self.key)
+
+            async def pay(self, ctx, order, key):
+                await ctx.step("c", self.charge, order)
+                await ctx.step("d", self.charge, key)  # !
+    """,
+}
+KEY_SAMPLES = {name: as_handler(body) for name, body in KEY_BODIES.items()} | {
+    name: dedent(module) for name, module in KEY_MODULES.items()
+}
+
+
+def assert_marked_lines(code: str, violations: list[Violation]) -> None:
     expected = {number: line.partition("# !")[2] for number, line in enumerate(code.splitlines(), 1) if "# !" in line}
-    violations = run_lint(code)
     assert [(Path(found.path).name, found.line) for found in violations] == [("jobs.py", line) for line in expected]
     for violation in violations:
         assert expected[violation.line] in violation.message
 
 
+@pytest.mark.parametrize("sample", SAMPLES)
+def test_reports_exactly_the_marked_lines(run_lint: Lint, sample: str) -> None:
+    code = HEADER + SAMPLES[sample]
+    assert_marked_lines(code, run_lint(code).violations)
+
+
+@pytest.mark.parametrize("sample", KEY_SAMPLES)
+def test_warns_about_exactly_the_steps_that_receive_the_runs_key(run_lint: Lint, sample: str) -> None:
+    code = HEADER + KEY_SAMPLES[sample]
+    violations, warnings = run_lint(code)
+    assert violations == []
+    assert_marked_lines(code, warnings)
+
+
 def test_mistake_in_a_helper_is_reported_in_its_file(run_lint: Lint) -> None:
-    [violation] = run_lint(HEADER + as_handler("\nfor item in items:\n    await helpers.charge(item, ctx)"))
+    [violation] = run_lint(HEADER + as_handler("\nfor item in items:\n    await helpers.charge(item, ctx)")).violations
     assert (Path(violation.path).name, violation.line) == ("helpers.py", 2)
 
 
 def test_handler_without_source_is_skipped(run_lint: Lint) -> None:
-    hidden = as_handler("\nfor item in items:\n    await ctx.step('a', work)")
-    assert run_lint(f"{HEADER}exec({hidden!r})") == []
+    hidden = as_handler("\nfor item in items:\n    await ctx.step('a', work, ctx.idempotency_key)")
+    assert run_lint(f"{HEADER}exec({hidden!r})") == ([], [])

@@ -1,1 +1,1 @@
-"""Static analysis of durable handlers, for `actorjobs check`."""
+"""Static analysis of durable handlers, for `actorjobs check` and a worker's startup."""

@@ -8,25 +8,35 @@ from __future__ import annotations
 
 import ast
 import asyncio
-import inspect
+import logging
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import anyio
 
 from actorjobs._jobs.context import DURABLE_METHODS
-from actorjobs._jobs.definition import Definition, FunctionDefinition
-from actorjobs._jobs.durable.analysis.source import FunctionNode, Source, bound_names, read_handler, walk_body
-from actorjobs._jobs.payloads import ParametersPayload
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.durable.analysis.function import (
+    STEPS,
+    WAITS,
+    Comprehension,
+    Function,
+    assigned_values,
+    enter,
+    enter_handler,
+)
+from actorjobs._jobs.durable.analysis.keys import find_steps_with_run_key
+from actorjobs._jobs.durable.analysis.source import FunctionNode
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid, RunCanceled, RunFailed, StepFailed
+
+logger = logging.getLogger("actorjobs.runtime")
 
 IGNORE_COMMENT = "# actorjobs: ignore"
 
 _IGNORE = re.compile(r"#\s*actorjobs:\s*ignore\b")
-_STEPS = ("step", "compensate", "dispatch", "now")
-_WAITS = ("sleep", "wait_for", "wait_any")
 _TASK_FUNCTIONS = (asyncio.gather, asyncio.ensure_future, asyncio.wait, asyncio.as_completed, asyncio.shield)
 _TIMEOUT_BLOCKS = (asyncio.timeout, asyncio.timeout_at, anyio.fail_after, anyio.move_on_after)
 _USE_GATHER = "runs operations in a separate task, which is rejected. Use ctx.gather(*coroutines)."
@@ -37,8 +47,18 @@ _PLAIN_STEP = (
     "A plain step or dispatch in an `except` block is not a compensation, and a cancellation can skip it. "
     "If it undoes earlier work, use ctx.compensate(...). Otherwise, use ctx.options(shield=True).step(...)."
 )
+_SHARED_KEY = (
+    "ctx.idempotency_key is read outside this step, where it is the same for every step, "
+    "so a service may ignore all requests but the first."
+)
+_READ_IN_STEP = (
+    "Read aj.current_context().idempotency_key inside the step's function. If the result is plain JSON, "
+    'a lambda also works, as in ctx.step("charge", lambda: charge(key=ctx.idempotency_key)).'
+)
+_READ_IN_CHILD = "Read ctx.idempotency_key inside the child's handler. A named dispatch needs no key of its own."
 
-_Comprehension = ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
+_key_warnings: WeakKeyDictionary[object, set[Violation]] = WeakKeyDictionary()
+"""The results of `lint_keys`, by handler function or job class."""
 
 
 @dataclass(frozen=True, order=True, slots=True)
@@ -48,6 +68,9 @@ class Violation:
     path: str
     line: int
     message: str
+
+    def __str__(self) -> str:
+        return f"{self.path}:{self.line}: {self.message}"
 
 
 class Findings(NamedTuple):
@@ -62,108 +85,44 @@ def lint(definitions: Iterable[Definition]) -> Findings:
     violations: set[Violation] = set()
     warnings: set[Violation] = set()
     for definition in definitions:
-        name = _context_parameter(definition)
-        source = None if name is None else read_handler(definition)
-        if name is not None and source is not None:
+        handler = enter_handler(definition)
+        if handler is not None:
             linter = _Linter(definition)
-            linter.check_function(_enter(source, source.tree, {name}), None)
+            linter.check_function(handler, None)
             violations |= linter.violations
-            warnings |= linter.warnings
+            warnings |= linter.warnings.union(lint_keys([definition]))
     return Findings(sorted(violations), sorted(warnings))
 
 
-def _context_parameter(definition: Definition) -> str | None:
-    index = 2  # perform(self, payload, ctx)
-    if isinstance(definition, FunctionDefinition):
-        if not definition.takes_context:
-            return None
-        index = 0 if definition.is_context_first or isinstance(definition.payload, ParametersPayload) else 1
-    names = list(inspect.signature(definition.handler).parameters)
-    return names[index] if index < len(names) else None
+def lint_keys(definitions: Iterable[Definition]) -> list[Violation]:
+    """Return a warning for each step that receives the run's idempotency key.
+
+    Workers call this at startup, so it analyzes each handler once and never raises.
+    """
+    warnings: set[Violation] = set()
+    for definition in definitions:
+        if not definition.is_durable:
+            continue
+        # Each runtime may have its own copy of a definition, and job classes may share `perform`.
+        job = getattr(definition, "cls", definition.handler)
+        if job not in _key_warnings:
+            try:
+                _key_warnings[job] = set(_check_keys(definition))
+            except Exception:  # For example, the file has changed since its import.
+                logger.debug("Cannot analyze the handler of %s", definition.name, exc_info=True)
+                _key_warnings[job] = set()
+        warnings |= _key_warnings[job]
+    return sorted(warnings)
 
 
-class _Function(NamedTuple):
-    """A function, and the names by which it refers to the handler's context."""
-
-    source: Source
-    tree: FunctionNode
-    contexts: frozenset[str]
-
-    def is_context(self, node: ast.AST) -> bool:
-        return isinstance(node, ast.Name) and node.id in self.contexts
-
-    def method(self, node: ast.AST) -> str | None:
-        """Return the context method that a node calls, without the suffix `_sync`."""
-        match node:
-            case ast.Call(func=ast.Attribute(value=receiver, attr=name)):
-                if self.is_context(receiver) or self.method(receiver) == "options":
-                    return name.removesuffix("_sync")
-            case _:
-                pass
-        return None
-
-    def operation(self, node: ast.AST) -> str | None:
-        """Return the method that a node calls, if the call is an operation."""
-        method = self.method(node)
-        if method == "dispatch" and isinstance(node, ast.Call):
-            if not node.args:
-                return None
-            is_literal = isinstance(node.args[0], ast.JoinedStr) or self.constant_name(node)
-            # A local variable may hold a job instead of a name.
-            is_global_name = issubclass(type(self.source.resolve(node.args[0])), str)
-            return method if is_literal or is_global_name else None
-        return method if method in (*_STEPS, *_WAITS, "gather") else None
-
-    def constant_name(self, call: ast.Call) -> str | None:
-        """Return the first argument of a call if it is a string literal."""
-        match call.args:
-            case [ast.Constant(value=str(name)), *_]:
-                return name
-            case _:
-                return None
-
-    def callee(self, call: ast.Call) -> _Function | None:
-        """Return the helper that a call invokes, if the context reaches that helper."""
-        source = self.source
-        tree = None
-        contexts: set[str] = set()
-        if isinstance(call.func, ast.Name):
-            bindings = [node for node in walk_body(source.tree) if call.func.id in bound_names(node)]
-            if len(bindings) == 1 and isinstance(bindings[0], FunctionNode):
-                tree = bindings[0]
-                contexts = self.inherited_by(tree)
-        if tree is None:
-            passes_context = any(map(self.is_context, [*call.args, *(keyword.value for keyword in call.keywords)]))
-            helper = source.find_helper(call.func) if passes_context else None
-            if helper is None:
-                return None
-            source = helper
-            tree = helper.tree
-        is_bound = isinstance(call.func, ast.Attribute) and self.source.is_self(call.func.value)
-        for parameter, argument in zip([*tree.args.posonlyargs, *tree.args.args][is_bound:], call.args, strict=False):
-            if isinstance(argument, ast.Starred):
-                break
-            if self.is_context(argument):
-                contexts.add(parameter.arg)
-        contexts.update(keyword.arg for keyword in call.keywords if keyword.arg and self.is_context(keyword.value))
-        return _enter(source, tree, contexts) if contexts else None
-
-    def inherited_by(self, nested: FunctionNode) -> set[str]:
-        """Return the names of the context that a nested function does not shadow."""
-        return set(self.contexts).difference(name for node in ast.walk(nested.args) for name in bound_names(node))
-
-
-def _enter(source: Source, tree: FunctionNode, contexts: set[str]) -> _Function:
-    """Describe a function, dropping the names that it reassigns or whose type it tests."""
-    for node in walk_body(tree):
-        match node:
-            case ast.Name(id=name, ctx=ast.Store()):
-                contexts.discard(name)
-            case ast.Call(func=ast.Name(id="isinstance" | "hasattr"), args=[ast.Name(id=name), *_]):
-                contexts.discard(name)
-            case _:
-                pass
-    return _Function(source, tree, frozenset(contexts))
+def _check_keys(definition: Definition) -> Iterator[Violation]:
+    handler = enter_handler(definition)
+    if handler is None:
+        return
+    for function, call in find_steps_with_run_key(handler):
+        if not _IGNORE.search(function.source.text(call)):
+            advice = _READ_IN_CHILD if function.method(call) == "dispatch" else _READ_IN_STEP
+            yield Violation(function.source.path, call.lineno, f"{_SHARED_KEY} {advice}")
 
 
 class _Loop(NamedTuple):
@@ -185,20 +144,20 @@ class _Linter:
         self.violations: set[Violation] = set()
         self.warnings: set[Violation] = set()
         self._is_durable = definition.is_durable
-        self._seen: set[tuple[_Function, _Loop | None]] = set()
+        self._seen: set[tuple[Function, _Loop | None]] = set()
         self._has_own_tasks = False
         """Whether the handler has entered `ctx.branches`, which permits other tasks."""
 
-    def check_function(self, function: _Function, loop: _Loop | None) -> None:
+    def check_function(self, function: Function, loop: _Loop | None) -> None:
         if (function, loop) not in self._seen:
             self._seen.add((function, loop))
             self._visit_block(function, function.tree.body, loop)
 
-    def _report(self, function: _Function, node: ast.expr, message: str) -> None:
+    def _report(self, function: Function, node: ast.expr, message: str) -> None:
         if not _IGNORE.search(function.source.text(node)):
             self.violations.add(Violation(function.source.path, node.lineno, message))
 
-    def _visit_block(self, function: _Function, block: Sequence[ast.stmt], loop: _Loop | None) -> None:
+    def _visit_block(self, function: Function, block: Sequence[ast.stmt], loop: _Loop | None) -> None:
         if loop is not None and loop.can_exit and _exits(block):
             loop = None
         for statement in block:
@@ -208,11 +167,11 @@ class _Linter:
             if any(isinstance(node, guards) or function.method(node) == "scope" for node in _unscoped(statement)):
                 loop = None
 
-    def _visit(self, function: _Function, node: ast.AST, loop: _Loop | None) -> None:
+    def _visit(self, function: Function, node: ast.AST, loop: _Loop | None) -> None:
         """Check a node and its children. `loop` is `None` unless the node is repeated."""
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef():
-                self.check_function(_enter(function.source, node, function.inherited_by(node)), None)
+                self.check_function(enter(function.source, node, function.inherited_by(node)), None)
             case ast.Lambda() | ast.ClassDef():
                 pass
             case ast.For() | ast.AsyncFor() | ast.While():
@@ -246,12 +205,12 @@ class _Linter:
                 for child in ast.iter_child_nodes(node):
                     self._visit(function, child, loop)
 
-    def _visit_comprehension(self, function: _Function, node: _Comprehension, loop: _Loop) -> None:
+    def _visit_comprehension(self, function: Function, node: Comprehension, loop: _Loop) -> None:
         is_filtered = any(generator.ifs for generator in node.generators)
         for child in ast.iter_child_nodes(node):
             self._visit(function, child, None if is_filtered or isinstance(child, ast.comprehension) else loop)
 
-    def _visit_with(self, function: _Function, node: ast.With | ast.AsyncWith, loop: _Loop | None) -> None:
+    def _visit_with(self, function: Function, node: ast.With | ast.AsyncWith, loop: _Loop | None) -> None:
         had_own_tasks = self._has_own_tasks
         for manager in (item.context_expr for item in node.items):
             self._visit(function, manager, loop)
@@ -266,7 +225,7 @@ class _Linter:
         self._visit_block(function, node.body, loop)
         self._has_own_tasks = had_own_tasks
 
-    def _visit_call(self, function: _Function, call: ast.Call, loop: _Loop | None) -> None:
+    def _visit_call(self, function: Function, call: ast.Call, loop: _Loop | None) -> None:
         method = function.method(call)
         if self._is_durable:
             self._check_name(function, call, loop)
@@ -285,24 +244,24 @@ class _Linter:
             is_repeated = loop is not None and not callee.tree.decorator_list
             self.check_function(callee, loop._replace(can_exit=False) if loop and is_repeated else None)
         for child in ast.iter_child_nodes(call):
-            if method == "gather" and isinstance(child, ast.Starred) and isinstance(child.value, _Comprehension):
+            if method == "gather" and isinstance(child, ast.Starred) and isinstance(child.value, Comprehension):
                 self._visit_comprehension(function, child.value, _Loop(is_concurrent=True, can_exit=False))
             else:
                 self._visit(function, child, loop)
 
-    def _check_name(self, function: _Function, call: ast.Call, loop: _Loop | None) -> None:
+    def _check_name(self, function: Function, call: ast.Call, loop: _Loop | None) -> None:
         operation = function.operation(call)
         name = function.constant_name(call)
         if loop is None or name is None:
             return
-        if operation in _STEPS:
+        if operation in STEPS:
             self._report(
                 function,
                 call,
                 f"The step name {name!r} is used in every iteration of a loop, but can be used only once per run. "
                 f'Include the item in the name, as in f"{name} {{item.id}}", or use `with ctx.scope(item.id):`.',
             )
-        elif operation in _WAITS and loop.is_concurrent:
+        elif operation in WAITS and loop.is_concurrent:
             self._report(
                 function,
                 call,
@@ -310,7 +269,7 @@ class _Linter:
                 "Use `with ctx.scope(item.id):` inside each branch.",
             )
 
-    def _check_tasks(self, function: _Function, call: ast.Call) -> None:
+    def _check_tasks(self, function: Function, call: ast.Call) -> None:
         target = function.source.resolve(call.func)
         method = call.func.attr if isinstance(call.func, ast.Attribute) else None
         if target is asyncio.wait_for:  # noqa: TID251
@@ -325,8 +284,8 @@ class _Linter:
         if not self._has_own_tasks and any(_is_unawaited_operation(function, argument) for argument in arguments):
             self._report(function, call, f"{ast.unparse(call.func)}() {advice}")
 
-    def _check_except(self, function: _Function, node: ast.Try | ast.TryStar) -> None:
-        has_step = any(function.operation(child) in _STEPS for line in node.body for child in ast.walk(line))
+    def _check_except(self, function: Function, node: ast.Try | ast.TryStar) -> None:
+        has_step = any(function.operation(child) in STEPS for line in node.body for child in ast.walk(line))
         if not (self._is_durable and has_step and all(_only_runs_operations(function, line) for line in node.body)):
             return
         for caught in (handler.type for handler in node.handlers if handler.type is not None):
@@ -340,7 +299,7 @@ class _Linter:
                     f"Use `except aj.StepFailed as error:` and test error.matches({names}).",
                 )
 
-    def _warn_about_plain_steps(self, function: _Function, block: Sequence[ast.stmt], seen: set[_Function]) -> None:
+    def _warn_about_plain_steps(self, function: Function, block: Sequence[ast.stmt], seen: set[Function]) -> None:
         for call in (node for statement in block for node in _unscoped(statement) if isinstance(node, ast.Call)):
             if _IGNORE.search(function.source.text(call)):
                 continue
@@ -383,7 +342,7 @@ def _unscoped(node: ast.AST) -> Iterator[ast.AST]:
             yield from _unscoped(child)
 
 
-def _has_operations(function: _Function, node: ast.AST, seen: set[_Function]) -> bool:
+def _has_operations(function: Function, node: ast.AST, seen: set[Function]) -> bool:
     """Return `True` if a node runs operations, directly or through helpers."""
     match node:
         case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.Lambda() | ast.Call(func=ast.Attribute(attr="run")):
@@ -399,7 +358,7 @@ def _has_operations(function: _Function, node: ast.AST, seen: set[_Function]) ->
     return any(_has_operations(function, child, seen) for child in ast.iter_child_nodes(node))
 
 
-def _is_unawaited_operation(function: _Function, node: ast.expr, *, follow_names: bool = True) -> bool:
+def _is_unawaited_operation(function: Function, node: ast.expr, *, follow_names: bool = True) -> bool:
     """Return `True` if an expression is a coroutine with operations, or a list of them."""
     match node:
         case ast.Starred(value=inner) | ast.ListComp(elt=inner) | ast.GeneratorExp(elt=inner):
@@ -407,7 +366,7 @@ def _is_unawaited_operation(function: _Function, node: ast.expr, *, follow_names
         case ast.List(elts=items) | ast.Tuple(elts=items) | ast.Set(elts=items):
             return any(_is_unawaited_operation(function, item, follow_names=follow_names) for item in items)
         case ast.Name(id=name) if follow_names:
-            values = _assigned_values(function.tree, name)
+            values = assigned_values(function.tree, name)
             return bool(values) and all(_is_unawaited_operation(function, item, follow_names=False) for item in values)
         case ast.Call(func=called) if function.operation(node):
             return not ast.unparse(called).endswith("_sync")
@@ -417,25 +376,7 @@ def _is_unawaited_operation(function: _Function, node: ast.expr, *, follow_names
             return False
 
 
-def _assigned_values(tree: FunctionNode, name: str) -> list[ast.expr]:
-    """Return the expressions that are assigned or appended to a variable."""
-    values: list[ast.expr] = []
-    for node in walk_body(tree):
-        match node:
-            case ast.Assign(value=ast.List(elts=[])) | ast.AnnAssign(value=ast.List(elts=[])):
-                pass
-            case (
-                ast.Assign(targets=[ast.Name(id=target)], value=value)
-                | ast.AnnAssign(target=ast.Name(id=target), value=ast.expr() as value)
-                | ast.Call(func=ast.Attribute(value=ast.Name(id=target), attr="append"), args=[value])
-            ) if target == name:
-                values.append(value)
-            case _:
-                pass
-    return values
-
-
-def _only_runs_operations(function: _Function, node: ast.AST) -> bool:
+def _only_runs_operations(function: Function, node: ast.AST) -> bool:
     """Return `True` if nothing in a node can raise an exception, other than operations."""
     match node:
         case ast.Lambda():
