@@ -308,3 +308,22 @@ async def test_run_now_takes_the_unique_period_of_the_local_day(make_runtime: Ma
         await runtime.schedules.run_now("daily")
         await clock.advance(hours=24)
     assert recorder.ticks == [evening, evening + 24 * HOUR]
+
+
+@pytest.mark.slow
+async def test_manual_runs_and_caught_up_ticks_are_in_the_time_zone_of_the_schedule(make_runtime: MakeRuntime) -> None:
+    clock = aj.VirtualClock(datetime(2030, 1, 31, 12, tzinfo=UTC))
+    recorder = Recorder(clock)
+    monthly = aj.Schedule("a", job=recorder.job, payload=Report(), cron="@monthly", tz="Europe/Berlin", misfire="all")
+    async with make_runtime(recorder.job, clock=clock).client() as client:
+        await client.schedules.put(monthly)
+        await client.schedules.run_now("a")
+    await clock.advance(days=62)
+    async with make_runtime(recorder.job, clock=clock):
+        await clock.advance(1)
+    assert sorted(tick for _, tick in recorder.runs) == [
+        "2030-01-31T13:00:00+01:00",
+        "2030-02-01T00:00:00+01:00",
+        "2030-03-01T00:00:00+01:00",
+        "2030-04-01T00:00:00+02:00",
+    ]

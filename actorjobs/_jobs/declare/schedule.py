@@ -44,7 +44,8 @@ class Schedule:
     Pass schedules to `Runtime(schedules=[...])`. Each scheduled time, or tick, creates
     at most one run, however many workers are running. In the handler,
     `ctx.meta["schedule"]` is the schedule's name and `ctx.meta["tick"]` is the
-    scheduled time in ISO 8601 format. See docs/jobs/cron.md.
+    scheduled time in the schedule's time zone, as an ISO 8601 string such as
+    `"2030-02-01T00:00:00+01:00"`. See docs/jobs/cron.md.
 
     Attributes:
         name: The schedule's name.
@@ -127,7 +128,7 @@ class Schedule:
             every: The interval, in seconds or as a `timedelta`, from 1 second to 365
                 days. Intervals are aligned to `start_at`, or else to the Unix epoch, so
                 that `every=3600` runs on the hour.
-            tz: The IANA time zone in which `cron` is evaluated.
+            tz: The IANA time zone in which `cron` is evaluated and ticks are reported.
             misfire: The policy for ticks that are more than a minute late. `"one"`
                 creates a single run for all of them, `"all"` creates one run per tick
                 (up to 100), and `"skip"` creates no runs.
@@ -204,10 +205,11 @@ def envelope_for_tick(tick: datetime, name: str, timing: Timing, envelope: Envel
 
 def stamp_envelope(envelope: Envelope, name: str, at: datetime, tz: str) -> Envelope:
     """Add the schedule's name and the time of a tick or a manual run to an envelope."""
-    changes = {"meta": {**envelope.meta, "schedule": name, "tick": at.isoformat()}}
+    local_time = at.astimezone(ZoneInfo(tz))
+    changes = {"meta": {**envelope.meta, "schedule": name, "tick": local_time.isoformat()}}
     if envelope.unique is not None:
         # The uniqueness period follows the tick's local wall-clock time, regardless of when the run is created.
-        wall_clock = at.astimezone(ZoneInfo(tz)).replace(tzinfo=UTC)
+        wall_clock = local_time.replace(tzinfo=UTC)
         changes["unique"] = {**envelope.unique, "at": wall_clock.timestamp()}
     return envelope.model_copy(update=changes)
 

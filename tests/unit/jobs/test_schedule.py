@@ -146,6 +146,20 @@ def test_jitter_delays_a_run_by_the_same_time_on_every_host() -> None:
     assert all(60 <= delay < 660 for delay in delays)
 
 
+@pytest.mark.parametrize(
+    ("utc", "local"),
+    [
+        ("2030-01-31T23:00:00+00:00", "2030-02-01T00:00:00+01:00"),
+        ("2030-10-27T00:00:00+00:00", "2030-10-27T02:00:00+02:00"),
+        ("2030-10-27T01:00:00+00:00", "2030-10-27T02:00:00+01:00"),
+    ],
+)
+def test_tick_is_in_the_time_zone_of_its_schedule_but_its_key_is_in_utc(utc: str, local: str) -> None:
+    schedule = aj.Schedule("a", job=report, payload=Nothing(), cron="0 * * * *", tz="Europe/Berlin")
+    envelope = envelope_for_tick(datetime.fromisoformat(utc), "a", schedule.timing, schedule.envelope)
+    assert (envelope.meta["tick"], envelope.idempotency_key) == (local, f"a@{utc}")
+
+
 def test_a_schedule_takes_every_kind_of_job() -> None:
     by_payload = aj.Schedule("a", job=plain.options(priority=9), payload={"name": "x"}, cron="@daily")
     by_envelope = aj.Schedule("a", job=plain.envelope("x"), cron="@daily")
