@@ -246,6 +246,11 @@ def may_replace(envelope: Envelope) -> bool:
     return envelope.unique is not None and envelope.unique.get("on_conflict") == "replace"
 
 
+def keeps_latest(envelope: Envelope) -> bool:
+    """Return `True` if the envelope's uniqueness rule is "keep the latest"."""
+    return envelope.unique is not None and envelope.unique.get("while_") == "queued" and may_replace(envelope)
+
+
 def check_publishable(envelope: Envelope) -> None:
     """Raise `InvalidOption` if a message from a broker could replace a newer payload."""
     if may_replace(envelope):

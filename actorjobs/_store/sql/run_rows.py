@@ -203,6 +203,7 @@ def row_to_envelope(row: RunRow) -> Envelope:
     values["meta"] = dict(run.meta)
     values["retry"] = from_json(row.retry)
     values["timeout"] = row.timeout  # Only an override is replayed.
+    values["expires_in"] = None  # Like a retry, a replay does not expire, even by `JobDefaults`.
     return Envelope(**values, replay_of=run.id, deduplication_key=row.deduplication_key or run.id)
 
 

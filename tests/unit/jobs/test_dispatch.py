@@ -17,7 +17,9 @@ from actorjobs._jobs.declare.ref import JobRef
 from actorjobs._jobs.dispatch.request import RunHandle, build_request
 from actorjobs._jobs.dispatch.routing import bind_handler, dispatching_through
 from actorjobs._jobs.options.defaults import JobDefaults, apply_defaults
+from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.tenant import tenant
+from actorjobs._model.callback_key import build_callback_key
 from actorjobs._model.retry import Exponential, Fixed, Retry
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, HistoryEntry, Run, RunState, parse_trace_id
 from actorjobs._model.transaction import Transaction
@@ -424,6 +426,25 @@ def test_defaults_apply_only_to_unset_options() -> None:
     full = apply_defaults(defaults, welcome.envelope(Welcome(email="a"), expires_in=77))
     assert (full.max_attempts, full.timeout, full.expires_in, full.retention, full.tags) == (3, None, 77, 6, ("mail",))
     assert apply_defaults(defaults, export.options(retry=Retry(2)).envelope(1)).max_attempts == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "expires_in"),
+    [
+        ({"unique": Unique(while_="queued", on_conflict="replace")}, None),
+        ({"unique": Unique(while_="queued", on_conflict="replace"), "expires_in": 77}, 77),
+        ({"unique": Unique(while_="queued")}, 5),
+        ({"unique": Unique(on_conflict="replace")}, 5),
+    ],
+)
+def test_default_expiry_skips_only_the_rule_that_keeps_the_latest(options: Any, expires_in: float | None) -> None:
+    envelope = apply_defaults(JobDefaults(expires_in=5, retention=6), export.options(**options).envelope(1))
+    assert (envelope.expires_in, envelope.retention) == (expires_in, 6)
+
+
+def test_default_expiry_skips_failure_callbacks() -> None:
+    callback = export.envelope(1).model_copy(update={"idempotency_key": build_callback_key("run", 1)})
+    assert apply_defaults(JobDefaults(expires_in=5), callback).expires_in is None
 
 
 def test_defaults_fill_in_a_definition() -> None:
