@@ -264,6 +264,7 @@ class RunningAttempt:
             suspension=result.suspension,
             result=result.value,
             error=result.error,
+            is_transient=result.is_transient,
             actor=self.slot.name,
             started_after=self._started_after,
             seconds=self._clock.monotonic() - self._started_at,

@@ -72,6 +72,7 @@ def encode_result_message(result: AttemptResult) -> Message:
         "value": result.value,
         "counts": result.counts,
         "is_exhausted": result.is_exhausted,
+        "is_transient": result.is_transient,
         "suspension": None if result.suspension is None else asdict(result.suspension),
         "members": [encode_result_message(member) for member in result.members if isinstance(member, AttemptResult)],
     }
@@ -101,6 +102,7 @@ def decode_result_message(message: Message) -> AttemptResult:
             value=value if outcome is Outcome.SUCCEEDED else None,
             counts=message["counts"] is True,
             is_exhausted=message["is_exhausted"] is True,
+            is_transient=message["is_transient"] is True,
             suspension=None if message["suspension"] is None else from_json(Suspension, message["suspension"]),
             members=tuple(map(decode_result_message, message["members"])),
         )

@@ -661,6 +661,8 @@ async def test_children_die_with_their_worker(tmp_path: Path) -> None:
 def test_invalid_child_messages_are_rejected() -> None:
     valid = protocol.encode_result_message(AttemptResult(outcome=aj.types.Outcome.FAILED, delay=1))
     assert protocol.decode_result_message(valid).delay == 1
+    transient = AttemptResult(outcome=aj.types.Outcome.FAILED, permanent=True, is_transient=True)
+    assert protocol.decode_result_message(protocol.encode_result_message(transient)) == transient
     for invalid in (
         {"outcome": "lost"},
         {"suspension": {"awaits": 5}},

@@ -17,7 +17,7 @@ from actorjobs._jobs.dispatch.signature import result_codec
 from actorjobs._model.journal import Entry
 from actorjobs._model.run import ErrorInfo
 from actorjobs._support.annotations import get_annotations, unwrap_partial
-from actorjobs.errors import InvalidOption, ResultInvalid, StepFailed
+from actorjobs.errors import AttemptTimedOut, InvalidOption, ResultInvalid, StepFailed
 
 
 @lru_cache(1000)
@@ -60,6 +60,11 @@ def describe_failure(entry: Entry) -> tuple[ErrorInfo, bool]:
     stack = f"{cause.stack.rstrip()}\n\n{StepFailed.__module__}.{StepFailed.__name__}: {message[:1000]}\n"
     error = replace(cause, name=StepFailed.__name__, message=message, stack=stack)
     return error, bool(orjson.loads(entry.error or "")["is_exhausted"])
+
+
+def has_transient_failure(entry: Entry) -> bool:
+    """Return `True` if a failed step's last try timed out or raised a retryable error."""
+    return orjson.loads(entry.error or "")["is_exhausted"] or decode_failure(entry).matches(AttemptTimedOut)
 
 
 _NO_OWNER: type = type(None)

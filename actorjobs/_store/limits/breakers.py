@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from typing import Literal
 
 from sqlalchemy import Connection
 
@@ -13,16 +14,20 @@ from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.keys import KeyLocks, MissingKeys, find_rules
 from actorjobs._store.schema.columns import to_micros
 
-_FAILURES = (Outcome.FAILED, Outcome.TIMED_OUT)
 
-
-def _has_succeeded(settlement: Settlement) -> bool:
-    """Return `True` for a success, or for a suspension after successful steps.
-
-    Otherwise, a probe that goes to sleep would leave its breaker open.
-    """
-    suspension = settlement.suspension
-    return settlement.outcome is Outcome.SUCCEEDED or (suspension is not None and suspension.has_progressed)
+def _judge(settlement: Settlement) -> Literal["success", "failure"] | None:
+    """Return how an attempt counts for a circuit breaker, or `None` if it is ignored."""
+    match settlement.outcome:
+        case Outcome.SUCCEEDED:
+            return "success"
+        case Outcome.FAILED if settlement.decision.reason == "permanent" and not settlement.is_transient:
+            return "success"  # A non-retryable error, such as a declined card, shows that the service responds.
+        case Outcome.FAILED | Outcome.TIMED_OUT:
+            return "failure"
+        case _ if settlement.suspension is not None and settlement.suspension.has_progressed:
+            return "success"  # Otherwise, a probe that goes to sleep would leave its breaker open.
+        case _:
+            return None
 
 
 class BreakerHook:
@@ -49,7 +54,7 @@ class BreakerHook:
         counted: list[Settlement] = []
         keys: set[str] = set()
         for settlement in settled:
-            if settlement.outcome in _FAILURES or _has_succeeded(settlement):
+            if _judge(settlement) is not None:
                 counted.append(settlement)
                 keys.update(self._breaker_keys(settlement.claim.partition_key))
         locked = self._locks.lock(connection, keys)
@@ -59,7 +64,7 @@ class BreakerHook:
         for settlement in counted:
             started = to_micros(settlement.claim.claimed_at)
             for key in keys.intersection(PartitionKey.parse(settlement.claim.partition_key).limit_keys):
-                locked.limiters[key].record_outcome(started, failed=settlement.outcome in _FAILURES)
+                locked.limiters[key].record_outcome(started, failed=_judge(settlement) == "failure")
         self._locks.save(connection, locked)
         return ()
 
