@@ -33,6 +33,6 @@ class AdminApi:
         self.schedules = Schedules(context, self.runs)
         self.batches = Batches(context, self.runs)
         self.dispatcher = AuditedDispatcher(services, audit, self.runs)
-        self.operations = Operations(services, audit)
+        self.operations = Operations(services, self.runs, audit)
         self.reports = Reports(services)
         self.tenants = Tenants(services, audit, self.runs, self.schedules)

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -54,6 +55,8 @@ from actorjobs._store.store import Store
 from actorjobs._support.pacing import sleep_until_poll
 from actorjobs._support.validation import Tenant, normalize_name
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict, WorkerIncompatible
+
+logger = logging.getLogger("actorjobs.store")
 
 EVENT_POLL_SECONDS: Final = 0.2
 
@@ -398,7 +401,8 @@ class Batches:
         """Retry the dead-lettered, canceled and expired runs of a batch.
 
         This includes its callbacks and unfinished nested batches. The batch then
-        continues.
+        continues. A run that `Runs.retry_many` would report as a failure is left
+        unchanged, and a warning is logged.
 
         Args:
             batch_id: The ID of the batch.
@@ -420,7 +424,9 @@ class Batches:
             run_ids = await self._store.batches.list_failed_runs(await self._resume(batch_id, holds))
             plan = Plan(where=RunFilter(state=tuple(REOPENABLE)), run_ids=run_ids)
             with suppress_entries():
-                await self._runs._retry_planned(plan, reason)
+                result = await self._runs._retry_planned(plan, reason)
+        for run_id, message in result.failed:
+            logger.warning("Retrying batch %s left run %s unchanged: %s", batch_id, run_id, message)
         return await self.get(batch_id)
 
     async def _resume(self, batch_id: str, holds: AsyncExitStack) -> Sequence[str]:

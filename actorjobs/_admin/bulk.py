@@ -7,6 +7,7 @@ concurrently are skipped.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -44,8 +45,11 @@ MAX_PAUSE_SECONDS = 1.0
 
 ItemResult: TypeAlias = Exception | bool
 """The result for one run: `True` if changed, `False` if skipped, or the error."""
-BulkAction: TypeAlias = Callable[[Sequence[str]], Awaitable[Sequence[ItemResult]]]
-"""A function that changes the runs with these IDs, and returns a result for each."""
+BulkAction: TypeAlias = Callable[[Sequence[str]], Awaitable[Mapping[str, ItemResult]]]
+"""A function that changes the runs with these IDs, and returns the results by run ID.
+
+A run without a result was skipped. The results can include further runs (`Plan.list_included`).
+"""
 OnProgress: TypeAlias = Callable[[int, int], object]
 """A progress callback, called with the number of processed runs and the total."""
 
@@ -57,11 +61,14 @@ class BulkResult:
     Except in a dry run, `matched - done - skipped` is the number of failures.
 
     Attributes:
-        matched: The number of runs that matched the filter, up to `limit`.
+        matched: The number of runs that matched the filter, up to `limit`. For a
+            retry, this also counts the children that were included with their parents.
         done: The number of runs that were changed. Always 0 in a dry run.
         skipped: The number of runs that needed no change, changed concurrently, were
             denied by the policy, or were not deleted because another run needs them.
-        failed: The first 100 failures, as `(run ID, error message)` pairs.
+        failed: The first 100 failures, as `(run ID, error message)` pairs. They include
+            the children that a retry or replay has skipped, because their parents have
+            stopped waiting for them.
     """
 
     matched: int
@@ -80,7 +87,8 @@ class BulkOptions(Criteria, total=False):
         rate: The maximum number of runs per second, at least 0.01. Unlimited by
             default.
         dry_run: Count the matching runs without changing them.
-        limit: The maximum number of runs to process. Unlimited by default.
+        limit: The maximum number of runs to process. Unlimited by default. A retry
+            never separates a run from its failed children, which can exceed the limit.
         on_progress: Called as `on_progress(processed, total)` after each group of up to
             200 runs.
     """
@@ -107,6 +115,8 @@ class Plan:
     """The only runs to process, in this order. Of `where`, only the states then apply."""
     revisits_skipped: bool = False
     """Whether to try skipped runs again at the end, because a later group may free them."""
+    list_included: Callable[[Sequence[str]], Awaitable[Mapping[str, str]]] | None = None
+    """A function that maps each further run that the action changes to the selected run that includes it."""
 
 
 def build_plan(options: BulkOptions, *, possible: Collection[RunState], default: Collection[RunState]) -> Plan:
@@ -176,6 +186,8 @@ class _Tally:
     skipped: int = 0
     failed: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
     to_revisit: list[str] = field(default_factory=list[str])
+    out_of_turn: set[str] = field(default_factory=set[str])
+    """The IDs of the runs that are processed before the scan by ID reaches them."""
 
     def count(self, run_id: str, result: ItemResult) -> None:
         if isinstance(result, Exception):
@@ -233,10 +245,9 @@ class Bulk:
     def with_runs(self, plan: Plan, function: Callable[[Sequence[Run]], Awaitable[Sequence[ItemResult]]]) -> BulkAction:
         """Adapt an action that needs the runs themselves. Fetching them costs as much as most changes."""
 
-        async def apply(run_ids: Sequence[str]) -> Sequence[ItemResult]:
+        async def apply(run_ids: Sequence[str]) -> Mapping[str, ItemResult]:
             group = await self._fetch(plan, run_ids)
-            results = dict(zip(group, await function(list(group.values())), strict=True))
-            return [results.get(run_id, False) for run_id in run_ids]
+            return dict(zip(group, await function(list(group.values())), strict=True))
 
         return apply
 
@@ -251,9 +262,15 @@ class Bulk:
         now = await self._store.now()
         until = min(where.until or now + _MICROSECOND, now + _MICROSECOND)
         bounded = replace(plan, where=replace(where, until=until))
-        if plan.dry_run and not self._guard.is_enabled:
+        if plan.dry_run and not self._guard.is_enabled and not await self._may_include_runs(bounded):
             return BulkResult(matched=await self._count(bounded))
         return await self._process_all(bounded, last_id, tally)
+
+    async def _may_include_runs(self, plan: Plan) -> bool:
+        """Return `False` if no matching run can include others, which takes a journal."""
+        if plan.list_included is None:
+            return False
+        return await self._count(replace(plan, where=replace(plan.where, has_journal=True))) > 0
 
     async def _count(self, plan: Plan) -> int:
         count = sum((await self._store.runs.count_by_state(plan.where)).values())
@@ -262,33 +279,59 @@ class Bulk:
     async def _process_all(self, plan: Plan, last_id: str, tally: _Tally) -> BulkResult:
         started = self._clock.monotonic()
         total = 0 if plan.on_progress is None else await self._count(plan)
+        group_started = started
 
-        async def process(group: Sequence[str], function: BulkAction) -> None:
-            tally.matched += len(group)
-            await self._process_group(plan, function, group, tally)
-            if plan.on_progress is not None:
-                plan.on_progress(tally.matched, max(total, tally.matched))
+        async def process(run_ids: Sequence[str], function: BulkAction) -> None:
+            nonlocal group_started
+            for number, part in enumerate(await self._split(plan, run_ids, _group_size(plan, tally.matched))):
+                group = [run_id for run_id in part if run_id not in tally.out_of_turn]
+                if number > 0 and (not group or _is_full(plan, tally)):
+                    continue
+                if number > 0:
+                    await self._throttle(plan, tally.matched, started, group_started)
+                    group_started = self._clock.monotonic()
+                tally.matched += len(group)
+                await self._process_group(plan, function, group, tally)
+                if plan.on_progress is not None:
+                    plan.on_progress(tally.matched, max(total, tally.matched))
 
         ordered = await self._list_ordered(plan) if plan.run_ids is None else plan.run_ids
         size = _group_size(plan, 0)
         for number, ids in enumerate(batched(ordered, size), start=1):
             group_started = self._clock.monotonic()
             await process(list(await self._fetch(plan, ids)), plan.apply_in_order or tally.apply)
+            tally.out_of_turn.update(ids)
+            if _is_full(plan, tally):
+                break
             if number * size < len(ordered):
                 await self._throttle(plan, tally.matched, started, group_started)
-        processed = set(ordered)
         cursor = None
-        while plan.run_ids is None and tally.matched != plan.limit:
+        while plan.run_ids is None and not _is_full(plan, tally):
             group_started = self._clock.monotonic()
             ids, cursor = await self._store.runs.list_ids(
                 plan.where, limit=_group_size(plan, tally.matched), cursor=cursor
             )
-            await process([run_id for run_id in ids if run_id <= last_id and run_id not in processed], tally.apply)
-            if cursor is None or cursor > last_id or tally.matched == plan.limit:
+            await process([run_id for run_id in ids if run_id <= last_id], tally.apply)
+            if cursor is None or cursor > last_id or _is_full(plan, tally):
                 break
             await self._throttle(plan, tally.matched, started, group_started)
         await self._revisit(plan, tally)
         return tally.result()
+
+    async def _split(self, plan: Plan, run_ids: Sequence[str], size: int) -> Sequence[Sequence[str]]:
+        """Split a group that the included runs would make larger than `size`. A run stays with those it includes."""
+        if plan.list_included is None:
+            return [run_ids]
+        included = Counter((await plan.list_included(run_ids)).values())
+        parts: list[list[str]] = [[]]
+        part_size = 0
+        for run_id in run_ids:
+            if parts[-1] and part_size + 1 + included[run_id] > size:
+                parts.append([])
+                part_size = 0
+            parts[-1].append(run_id)
+            part_size += 1 + included[run_id]
+        return parts
 
     async def _revisit(self, plan: Plan, tally: _Tally) -> None:
         """Process the skipped runs again until a round changes nothing."""
@@ -327,11 +370,20 @@ class Bulk:
             runs = await self._fetch(plan, group)
             allowed = [run.id for run in runs.values() if await self._is_allowed(tally.action, run)]
         tally.skipped += len(group) - len(allowed)
-        if allowed and not plan.dry_run:
-            for run_id, result in zip(allowed, await apply(allowed), strict=True):
-                tally.count(run_id, result)
-                if result is False and plan.revisits_skipped:
-                    tally.to_revisit.append(run_id)
+        if not allowed:
+            return
+        if plan.dry_run:
+            included = {} if plan.list_included is None else await plan.list_included(allowed)
+            tally.matched += len(included.keys() - tally.out_of_turn)
+            tally.out_of_turn.update(included)
+            return
+        results = dict.fromkeys(allowed, False) | dict(await apply(allowed))
+        for run_id, result in results.items():
+            tally.count(run_id, result)
+            if result is False and plan.revisits_skipped:
+                tally.to_revisit.append(run_id)
+        tally.matched += len(results) - len(allowed)
+        tally.out_of_turn.update(results.keys() - set(allowed))
 
     async def _is_allowed(self, action: Action, run: Run) -> bool:
         try:
@@ -353,6 +405,10 @@ class Bulk:
 
 
 _MICROSECOND = timedelta(microseconds=1)
+
+
+def _is_full(plan: Plan, tally: _Tally) -> bool:
+    return plan.limit is not None and tally.matched >= plan.limit
 
 
 def _group_size(plan: Plan, matched: int) -> int:

@@ -25,6 +25,8 @@ MAX_MESSAGE_NAME_LENGTH = 100
 
 GENERATED_KEY = "dispatch("
 """The prefix of idempotency keys that the library generates, which searches skip."""
+EFFECT_KEY_PATTERN = f"{GENERATED_KEY}{'_' * len(NIL_ID)}:%"
+"""The SQL pattern of the keys that steps generate. See `EffectKey`."""
 
 
 class StepKind(StrEnum):

@@ -6,6 +6,7 @@ compares the two.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack
 from contextvars import ContextVar
@@ -35,7 +36,7 @@ from actorjobs._model.run import (
     progress_report,
 )
 from actorjobs._model.streams import StreamEntry, parse_after, without_retracted
-from actorjobs._model.work_key import derive_run_key
+from actorjobs._model.work_key import REUSED_KEY_WARNING, Renewal, derive_run_key, derive_successor_key
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, envelope_to_row
 from actorjobs.errors import (
     DuplicateRun,
@@ -44,6 +45,8 @@ from actorjobs.errors import (
     ResultTimeout,
     RunNotFound,
 )
+
+logger = logging.getLogger("actorjobs.store")
 
 _SHARED_FIELDS = [field.name for field in fields(Run) if field.name in {*Envelope.model_fields, "trace_id"}]
 _FINISH_FIELDS = {
@@ -210,6 +213,7 @@ class MemoryRuns:
             predecessor.update(replayed_as=envelope.id)
             self._predecessors[envelope.id] = predecessor
         if first is not None:
+            _follow_key(self._follow(first.run.id), new)
             first.update(idempotency_key=None)
             first.record("key_released", first.run.state, to=envelope.id)
         self._runs[envelope.id] = new
@@ -386,3 +390,14 @@ class MemoryRuns:
 def _frees_key(holder: MemoryRun, envelope: Envelope) -> bool:
     on_failed_key = envelope.on_failed_key or ("return" if holder.has_journal else "new")
     return holder.run.state in REOPENABLE and on_failed_key == "new"
+
+
+def _follow_key(earlier: MemoryRun, new: MemoryRun) -> None:
+    """Choose the `ctx.idempotency_key` of a run that takes over the idempotency key of an earlier run."""
+    # A run that has succeeded gives up its key only when the key expires.
+    renewal = Renewal.EXPIRED if earlier.run.state is RunState.SUCCEEDED else None
+    key = derive_successor_key(earlier.run.id, earlier.envelope.deduplication_key, renewal)
+    if key is not None:
+        new.envelope = new.envelope.model_copy(update={"deduplication_key": key})
+    if renewal is None and earlier.run.payload != new.run.payload:
+        logger.warning(REUSED_KEY_WARNING, new.run.id, earlier.run.id)

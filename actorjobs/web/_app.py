@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import operator
 import re
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import cache, partial
 from pathlib import Path
@@ -26,6 +26,7 @@ from starlette.types import Message, Receive, Scope, Send
 
 from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._admin.operators.redaction import RedactorRegistry
+from actorjobs._admin.retries import including_only
 from actorjobs._jobs.tenant import marking_anonymous
 from actorjobs._model.principal import Via, acting_as
 from actorjobs._model.run import shorten_id
@@ -298,7 +299,7 @@ class Dashboard:
                     theme = request.cookies.get("actorjobs_theme")
                     key = f"{ctx.user} {ctx.has_session} {request.url} {theme} {ctx.render.zone}"
                     return await ctx.state.cache.fresh(key, partial(handler, ctx))
-                with acting_as(ctx.user.name, via="dashboard"):
+                with _acting_as_user(ctx, "dashboard"):
                     response = await handler(ctx)
                 if is_write:
                     ctx.state.cache.invalidate_all()
@@ -326,7 +327,7 @@ class Dashboard:
                     require(ctx.user, "view")
                 require_path(ctx.user, endpoint.path)
                 api.check_query(ctx, endpoint)
-                with acting_as(ctx.user.name, via="api"):
+                with _acting_as_user(ctx, "api"):
                     return api.json_response(await endpoint.handler(ctx))
             except ActorJobsError as error:
                 return api.problem_response(http_status(error), str(error))
@@ -416,6 +417,13 @@ def _fix_litestar_scope(scope: Scope) -> Scope:
     subpath = scope["path"].rstrip("/")
     prefix = re.sub("/+", "/", full_path).removesuffix(subpath)
     return {**scope, "root_path": prefix, "path": prefix + (subpath or "/")}
+
+
+@contextmanager
+def _acting_as_user(ctx: RequestContext, via: Via) -> Generator[None]:
+    """Attribute the changes in a block to the user, and keep retries within the user's scope."""
+    with acting_as(ctx.user.name, via=via), including_only(ctx.scope.contains):
+        yield
 
 
 def _error_title(path: str, error: ActorJobsError) -> str:

@@ -37,6 +37,7 @@ from actorjobs._store.context import (
     sanitize_text,
     writes,
 )
+from actorjobs._store.durable.children import abandon_awaited
 from actorjobs._store.durable.inbox import PENDING, REJECTED, adopt_messages
 from actorjobs._store.durable.rewind import load_recovery
 from actorjobs._store.durable.rows import StepRow, WaitRow
@@ -280,6 +281,8 @@ class JournalStore(TransactionalRepository):
             if has_waits:
                 saved_items = compress(items, saved)
                 names = [(fence.run_id, entry.name) for fence, entry in saved_items if entry.kind == StepKind.WAIT]
+                # Only a canceled wait is saved this way.
+                abandon_awaited(self._context, connection, (run_id for run_id, _ in names), set(names))
                 unregister(connection, names)
             if has_cancellations:
                 _release_unique_keys(connection, compress(items, saved))
@@ -388,8 +391,8 @@ class JournalStore(TransactionalRepository):
 
         Returns:
             One result per wait. It is `None` if another attempt owns the run, `RowLocked`
-                if the run is locked, and `EncryptionKeyMissing` if what has arrived
-                cannot be decrypted.
+                if the run or an awaited child is locked, and `EncryptionKeyMissing` if
+                what has arrived cannot be decrypted.
         """
         context = self._context
         locked, skipped = lock_runs(context, connection, {fence.run_id for fence, _ in requests})
@@ -439,7 +442,7 @@ class JournalStore(TransactionalRepository):
             is_held = wait.is_cancelable and locked[fence.run_id].is_cancel_requested
             try:
                 entry = group.decide(fence, wait, is_held=is_held)
-            except EncryptionKeyMissing as error:
+            except (EncryptionKeyMissing, RowLocked) as error:
                 results[fence, name] = error
                 continue
             results[fence, name] = entry

@@ -24,13 +24,16 @@ from actorjobs._model.run import NIL_ID, is_run_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.graph import Upstream
 from actorjobs._store.dependencies.successors import follow_successors
+from actorjobs._store.durable.children import Child, abandon, select_abandoned
 from actorjobs._store.durable.inbox import PENDING, RECEIVED
 from actorjobs._store.limits.order_keys import OrderKeys
+from actorjobs._store.run_locks import lock_runs
 from actorjobs._store.schema.bulk import delete_rows, fetch_among, insert_rows, update_by_id
 from actorjobs._store.schema.columns import Values, among
 from actorjobs._store.schema.tables import KEEPS_RESULT, WAITING_FOR_MESSAGE, WAITING_FOR_RUN, messages, runs, waits
 from actorjobs._store.schema.typed_row import TypedRow
-from actorjobs._store.sql.run_types import RunRow, RunStatus, select_runs
+from actorjobs._store.sql.database import RowLocked
+from actorjobs._store.sql.run_types import RunRow, select_runs
 
 K = TypeVar("K")
 
@@ -39,15 +42,24 @@ _DELETED = "deleted"
 
 
 @dataclass(frozen=True)
-class _AwaitedRun(RunStatus):
+class _AwaitedRun(Child):
     reason: str | None
     result: str | None
     finished_at: datetime | None
-    replayed_as: str | None
 
     @classmethod
     def deleted(cls, run_id: str) -> _AwaitedRun:
-        return cls(id=run_id, state=_DELETED, attempt=0, reason=None, result=None, finished_at=None, replayed_as=None)
+        return cls(
+            id=run_id,
+            state=_DELETED,
+            attempt=0,
+            parent=None,
+            replayed_as=None,
+            is_abandoned=None,
+            reason=None,
+            result=None,
+            finished_at=None,
+        )
 
     @property
     def has_outcome(self) -> bool:
@@ -98,6 +110,7 @@ class WaitGroup:
         """The new values of each received message, by message ID."""
         self._unregistered: list[tuple[str, str]] = []
         self._registered: list[dict[str, Any]] = []
+        self._abandoned: set[str] = set()
 
     def _load_awaited(self, run_ids: Collection[str]) -> Mapping[str, _AwaitedRun]:
         """Map each existing run's ID to the run that now does its work."""
@@ -151,6 +164,7 @@ class WaitGroup:
 
         Raises:
             EncryptionKeyMissing: The message or result cannot be decrypted.
+            RowLocked: The wait would end, but another transaction is changing a child.
         """
         entry = wait.entry
         arrivals = [] if is_held else [*self._find_messages(fence, wait), *self._find_outcomes(wait)]
@@ -159,11 +173,14 @@ class WaitGroup:
         first = min(arrivals, key=lambda arrival: (arrival.at, arrival.order), default=None)
         if first is not None:
             check_decrypted(first.entry.result)
+        is_timeout = first is None and wait.is_due and not is_held
+        if first is not None or is_timeout:
+            self._abandon_children(fence, wait)
         if not wait.is_new:
             self._unregistered.append((fence.run_id, entry.name))
+        if is_timeout:
+            return entry._replace(state=StepState.DONE.value)
         if first is None:
-            if wait.is_due and not is_held:
-                return entry._replace(state=StepState.DONE.value)
             self._register_pending(fence, wait)
             return entry
         source = first.entry.source or ""
@@ -173,6 +190,19 @@ class WaitGroup:
         elif first.entry.state == StepState.DONE:
             self._register(fence, entry, source, first.entry.other_run, KEEPS_RESULT)
         return first.entry
+
+    def _abandon_children(self, fence: Fence, wait: Wait) -> None:
+        """Lock the unsuccessful children of a wait that ends, which must not have been recovered meanwhile."""
+        awaited = [self._awaited[run_id] for run_id in wait.runs if run_id in self._awaited]
+        children = select_abandoned(self._context, self._connection, fence.run_id, awaited)
+        locked, _ = lock_runs(self._context, self._connection, {child.id for child in children})
+        for child in children:
+            current = locked.get(child.id)
+            if current is None or current.replayed_as != child.replayed_as:
+                raise RowLocked
+            if child.has_failed and not current.has_failed:
+                raise RowLocked
+        self._abandoned.update(locked)
 
     def _find_messages(self, fence: Fence, wait: Wait) -> list[_Arrival]:
         arrivals: list[_Arrival] = []
@@ -224,7 +254,8 @@ class WaitGroup:
         self._registered.append(row)
 
     def write(self) -> None:
-        """Update the messages and the registered waits according to the decisions."""
+        """Update the messages, the registered waits, and the children according to the decisions."""
+        abandon(self._connection, self._abandoned)
         update_by_id(self._connection, messages, self._received)
         unregister(self._connection, self._unregistered)
         insert_rows(self._connection, self._context.dialect.insert_or_ignore(waits), self._registered)

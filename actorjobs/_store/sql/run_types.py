@@ -210,6 +210,7 @@ class RunRow(LockedRun, KeyedRun):
     expires_in: float | None
     canceled_with: str | None
     costs: str | None
+    is_abandoned: bool | None
 
     @property
     def is_unique(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cache, partial
 from typing import NamedTuple, TypeVar
@@ -17,10 +17,10 @@ from actorjobs._model.run import Envelope
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.bulk import as_locking
 from actorjobs._store.sql.dialect import KeyColumn, KeyRange
-from actorjobs._store.sql.new_rows import NewRun, digest_at
-from actorjobs._store.sql.run_rows import row_to_run
+from actorjobs._store.sql.new_rows import NewRun, digest_at, fingerprint
+from actorjobs._store.sql.run_rows import row_to_envelope, row_to_run
 from actorjobs._store.sql.run_types import KeyedRun, RunRow, select_runs
-from actorjobs.errors import RunStateConflict, WorkerIncompatible
+from actorjobs.errors import EncryptionKeyMissing, PayloadInvalid, RunStateConflict, WorkerIncompatible
 
 K = TypeVar("K")
 R = TypeVar("R", bound=KeyedRun)
@@ -138,7 +138,7 @@ def is_repeated(
     context: StoreContext,
     holder: KeyHolder,
     envelope: Envelope,
-    fingerprint: str,
+    new_fingerprint: str,
     load: Callable[[], Mapping[str, RunRow]],
 ) -> bool:
     """Return `True` if a dispatch with this fingerprint has the arguments of the run that holds its key.
@@ -146,11 +146,11 @@ def is_repeated(
     `load` returns complete rows by ID, and is called only if the fingerprints are inconclusive.
     """
     held_fingerprint = holder.fingerprint or ""
-    is_same = is_same_payload(held_fingerprint, fingerprint)
+    is_same = is_same_payload(held_fingerprint, new_fingerprint)
     has_same_version = (holder.first_version or holder.version) == envelope.version
     if is_same and has_same_version:
         return True
-    if has_same_body_format(held_fingerprint, fingerprint) and (is_same or has_same_version):
+    if has_same_body_format(held_fingerprint, new_fingerprint) and (is_same or has_same_version):
         return is_same  # Published jobs are compared by what was sent.
     stored = load().get(holder.id)
     if stored is None:
@@ -162,3 +162,18 @@ def is_repeated(
         values |= {"payload": stored.first_payload, "version": stored.first_version}
     verdict = has_same_arguments(context.jobs.definitions.get(envelope.job), row_to_run(values), envelope)
     return is_same if verdict is None else verdict
+
+
+def has_payload(context: StoreContext, run: RunRow, envelope: Envelope) -> bool:
+    """Return `False` if the envelope would raise `IdempotencyConflict` under the run's key.
+
+    The run needs no key. A corrupt or undecryptable payload is not known to differ.
+    """
+    try:
+        stored = row_to_envelope(run)
+    except (PayloadInvalid, EncryptionKeyMissing):
+        return True
+    if fingerprint(stored) == fingerprint(envelope) and stored.version == envelope.version:
+        return True
+    holder = replace(KeyHolder.read(run.to_values()), fingerprint=run.fingerprint or fingerprint(stored))
+    return is_repeated(context, holder, envelope, fingerprint(envelope), lambda: {run.id: run})
