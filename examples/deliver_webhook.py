@@ -58,6 +58,7 @@ async def main() -> None:
         dead = await runtime.runs.wait(failed.id, timeout=60)
         print("dead letter:", dead.state, dead.errors[-1].message)
         fixed = Webhook(url="https://example.org/new", event="paid")
+        # Only a replay can correct a payload. After an outage, use runtime.runs.retry().
         replayed = await runtime.runs.replay(failed.id, reason="endpoint moved", payload=fixed)
         print("replayed:", await replayed.result(timeout=60), (await replayed.run()).replay_of == failed.id)
 

@@ -199,7 +199,7 @@ class JobContext(DispatchMixin, Generic[C]):
         job: The job name.
         queue: The queue name.
         attempt: The attempt number, starting at 1.
-        failures: The number of failed attempts so far.
+        failures: The number of failed attempts so far. A manual retry resets it.
         max_attempts: The number of failures after which the run is dead-lettered.
         tenant: The tenant that owns the run, or `None`.
         traceparent: The W3C `traceparent` of this attempt, or `None`. Without an SDK, it
@@ -252,7 +252,7 @@ class JobContext(DispatchMixin, Generic[C]):
 
     @property
     def idempotency_key(self) -> str:
-        """An opaque key for this work, which stays the same across attempts and replays.
+        """An opaque key for this work, which is the same in every attempt and retry.
 
         Pass it to services that deduplicate requests, such as payment or email
         providers. It has at most 128 characters, and is valid in an HTTP header and a
@@ -260,8 +260,12 @@ class JobContext(DispatchMixin, Generic[C]):
 
         The key is derived from the job, the tenant, and the `idempotency_key` of the
         dispatch, which remains available as `Run.idempotency_key`. If the dispatch had
-        no key, it is the run ID. A unique run gets a new key when a dispatch replaces
-        its payload with a different one.
+        no key, it is the run ID.
+
+        A replay, or a dispatch that takes over the `idempotency_key`, inherits the key
+        unless it is new work: a dispatch after `key_expires_in` or an edited replay, if
+        the earlier run succeeded. See `Runs.replay`. A unique run gets a new key when a
+        dispatch replaces its payload with a different one.
         """
         return self._internals.idempotency_key
 

@@ -178,7 +178,8 @@ class Retry:
 
     A run is dead-lettered when it has no attempts left, raises a non-retryable error,
     or would exceed `max_elapsed`. Only failures and timeouts use up attempts. Snoozes,
-    suspensions, shutdowns, and worker crashes do not.
+    suspensions, shutdowns, and worker crashes do not. `Runs.retry` gives a dead letter
+    all of its attempts again.
 
     Attributes:
         attempts: The maximum number of attempts, including the first.

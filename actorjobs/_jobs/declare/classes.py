@@ -215,6 +215,7 @@ class Job(Generic[P, R, C]):
 
         Args:
             failures: The number of failures so far, including this one (at least 1).
+                A manual retry resets it.
             error: The exception that `perform` raised.
 
         Returns:
