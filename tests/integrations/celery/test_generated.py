@@ -107,8 +107,8 @@ def test_retries_are_failed_attempts_that_celery_controls(tmp_path: Path) -> Non
                 explanation = await harness.runtime.runs.explain(run.id)
                 assert explanation.reasons[0].endswith("after 4 attempts: it has no retries left.")
                 await harness.runtime.runs.retry(run.id)
-                await harness.advance(10)
-                assert seen == [0, 1, 2, 3, 3], seen
+                await harness.advance(1210)
+                assert seen == [0, 1, 2, 3] * 2, seen
     """
     check(code, tmp_path)
 

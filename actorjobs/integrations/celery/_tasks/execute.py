@@ -7,7 +7,7 @@ import socket
 import sys
 import threading
 from collections.abc import Generator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import cache, partial
@@ -25,7 +25,7 @@ from actorjobs._jobs.context import JobContext, current_context
 from actorjobs._jobs.definition import Definition
 from actorjobs._model.retry import UncountedFailure
 from actorjobs._support import platform
-from actorjobs.errors import Cancel, Fail, Snooze
+from actorjobs.errors import ActorJobsError, Cancel, Fail, Snooze
 from actorjobs.integrations.celery._fields import decode_value
 from actorjobs.integrations.celery._tasks.backend import prepare_backend
 from actorjobs.integrations.celery._transport.consumer import with_publisher_confirms
@@ -43,6 +43,8 @@ from actorjobs.integrations.celery._transport.message import (
 POSITIONAL: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
 _RETRY: Final = "celery_retry"
 """The checkpoint key for the arguments and request changes of a `self.retry()` call."""
+_DEAD_LETTERED_IN: Final = "celery_dead_lettered_in"
+"""The checkpoint key for the number of the last attempt that dead-lettered the run."""
 _retries = ContextVar[list[tuple[Any, BaseException | None]]]("celery_retries")
 """The signatures that `self.retry()` would have published, each with its error."""
 _prepare_lock = threading.Lock()
@@ -97,8 +99,8 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
         if retry_kwargs != kwargs:
             request["kwargsrepr"] = None
         args, kwargs = retry_args, retry_kwargs
-        retried = changed["retries"] - request["retries"]
-        request["delivery_info"]["redelivered"] = ctx.attempt > ctx.failures + retried + 1
+        retried = changed.get("retries", request["retries"]) - request["retries"]
+        request["delivery_info"]["redelivered"] = _is_redelivered(ctx, retried)
         request |= {**changed, "parent_id": task_id}  # In Celery, a task is the parent of its retry.
         if request["expires"] and parse_datetime(request["expires"]) < datetime.now(UTC):
             prepare_backend(task.app)
@@ -135,11 +137,31 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
                 store_result = not task.ignore_result or task.store_errors_even_if_ignored
                 context = Context({**request, "args": args, "kwargs": kwargs})
                 task.backend.mark_as_failure(task_id, rejected, request=context, store_result=store_result)
+            _reset_retries(ctx)
             raise Fail(f"The task was rejected: {rejected.reason}")
         case _ if task.throws and isinstance(info.retval, task.throws):
             raise Cancel(f"The task raised {type(info.retval).__name__}: {info.retval}") from info.retval
         case _:
+            if ctx.is_last_attempt:
+                _reset_retries(ctx)
             raise info.retval
+
+
+def _is_redelivered(ctx: JobContext[Any], retried: int) -> bool:
+    """Return `True` if an attempt has been lost or interrupted since the dispatch or the last manual retry."""
+    earlier_attempts: int = ctx.state.get(_DEAD_LETTERED_IN, 0)
+    return ctx.attempt > earlier_attempts + ctx.failures + retried + 1
+
+
+def _reset_retries(ctx: JobContext[Any]) -> None:
+    """Give the task all of its retries again, in case an operator retries the dead letter."""
+    state: dict[str, Any] = {**ctx.state, _DEAD_LETTERED_IN: ctx.attempt}
+    if (retry_state := ctx.state.get(_RETRY)) is not None:
+        args, kwargs, changed = read_json(retry_state)
+        changed.pop("retries", None)
+        state[_RETRY] = dumps([args, kwargs, changed])
+    with suppress(ActorJobsError):  # The task's own error is the one to record.
+        ctx.checkpoint_sync(**state)
 
 
 def has_time_limits(app: Any) -> bool:
@@ -265,7 +287,7 @@ def _build_request(task: Any, ctx: JobContext[Any], metadata: Mapping[str, Any],
         "routing_key": ctx.queue,
         "priority": None,
         **route,
-        "redelivered": ctx.attempt > ctx.failures + 1,
+        "redelivered": _is_redelivered(ctx, retried=0),
     }
     return {
         **headers,  # Celery exposes these as attributes and as `headers`.
@@ -310,5 +332,5 @@ def _checkpoint_retry(ctx: JobContext[Any], retry: Any) -> float:
     times = {"eta": options.get("countdown") or options.get("eta"), "expires": options.get("expires")}
     changed = {name: to_datetime(value).isoformat() if value else None for name, value in times.items()}
     state = [list(retry.args), {**retry.kwargs}, {**changed, **extract_reprs(options), "retries": options["retries"]}]
-    ctx.checkpoint_sync(**{_RETRY: dumps(state)})
+    ctx.checkpoint_sync(**{**ctx.state, _RETRY: dumps(state)})
     return max((to_datetime(times["eta"] or 0) - now).total_seconds(), 0.0)
