@@ -209,11 +209,12 @@ class MemoryRuns:
         predecessor = holder or self._runs.get(envelope.replay_of or "")
         if predecessor is not None and predecessor.has_journal:
             raise NeedsHarness("repeating a durable run")
+        if first is not None:
+            _follow_key(self._follow(first.run.id), new)
         if predecessor is not None:
             predecessor.update(replayed_as=envelope.id)
             self._predecessors[envelope.id] = predecessor
         if first is not None:
-            _follow_key(self._follow(first.run.id), new)
             first.update(idempotency_key=None)
             first.record("key_released", first.run.state, to=envelope.id)
         self._runs[envelope.id] = new

@@ -7,13 +7,11 @@ from itertools import count
 from typing import Any
 
 import pytest
-from sqlalchemy import select
 
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.journal import EffectKey
 from actorjobs._model.run import Accepted, Envelope, Outcome, RunState
-from actorjobs._store.durable.rewind import ReplayRefused
-from actorjobs._store.schema.tables import steps
+from actorjobs._store.lifecycle.replays import ReplayRefused
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from actorjobs.errors import ActorJobsError, DuplicateRun, IdempotencyConflict, NewerKeyHolder, RunStateConflict
@@ -24,9 +22,7 @@ from tests.store.databases import Stores
 from tests.store.support import (
     define,
     encrypting,
-    end_with_journal,
     fail_with_compensation,
-    fetch,
     knowing,
     read_last_event,
     read_row,
@@ -76,7 +72,9 @@ async def test_first_dispatch_of_a_group_takes_the_key_of_a_failed_run(store: St
 
 
 async def test_failed_run_with_a_journal_keeps_its_key_unless_a_new_run_is_requested(store: Store) -> None:
-    failed = await end_with_journal(store, Outcome.FAILED, idempotency_key="k")
+    failed = await taken(store, idempotency_key="k")
+    await record_step(store, failed, state="failed")
+    await end(store, failed, Outcome.FAILED, permanent=True)
     assert await store.dispatches.insert([envelope(idempotency_key="k")]) == [existing(failed.run_id)]
     await accepted(store, envelope(idempotency_key="k", on_failed_key="new"))
 
@@ -120,15 +118,6 @@ async def test_holder_that_cannot_be_decrypted_is_no_conflict(stores: Stores, st
     [error] = await store.dispatches.insert([envelope(idempotency_key="k")])
     assert isinstance(error, ActorJobsError)
     assert not isinstance(error, IdempotencyConflict)
-
-
-async def test_replay_from_a_step_gets_the_earlier_entries(store: Store) -> None:
-    claim = await taken(store)
-    await record_step(store, claim, "charge")
-    await record_step(store, claim, "ship", seq=1)
-    await end(store, claim, Outcome.FAILED, permanent=True)
-    [replay] = await accepted(store, envelope(replay_of=claim.run_id, replay_from="ship"))
-    assert await fetch(store, select(steps.c.name).where(steps.c.run_id == replay)) == [("charge",)]
 
 
 async def test_only_a_replay_repeats_a_compensated_run_and_it_gets_a_new_deduplication_key(store: Store) -> None:

@@ -259,23 +259,11 @@ def test_rewinding_retracts_the_steps_and_later_values_from_outside_of_steps() -
     assert decode(stream.records) == ["a", "b", "d"]
 
 
-def test_fork_renumbers_the_values_that_rewinding_would_keep() -> None:
-    stream = stored((HANDLER, "a"), (STEP, "b"), (Source("other"), "c"), (HANDLER, "d"))
-    assert take_entries(stream.fork({"step"})) == [StreamEntry(1, None, "a"), StreamEntry(2, "other", "c")]
-    assert decode(stream.records) == ["a", "b", "c", "d"]
-    assert stream.take() == []
-
-
-def test_fork_copies_the_offsets() -> None:
-    segment = Segment(1, 1, [Record("step", "", "1")], [Offset("step", 1)])
-    assert Stream([segment]).fork(()).take() == [segment]
-
-
 def test_values_of_an_earlier_generation_are_final() -> None:
     final = [Record("step", None, "1"), Record(None, None, "2")]
     stream = Stream([Segment(1, 2, final, [])])
-    assert stream.fork({"step"}).records == final
     stream.rewind({"step"})
+    assert stream.records == final
     stream.finish("", finished_steps=())
     write(stream, STEP, 1)
     assert take_entries(stream) == [StreamEntry(3, "step", 1)]

@@ -1,0 +1,98 @@
+"""Sequences of dispatches and operator actions that must not charge twice, or drop new work.
+
+Each one is the counterexample to a plausible rule for `ctx.idempotency_key`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+import actorjobs as aj
+from actorjobs.testing import InlineDispatcher
+from actorjobs.testing.harness import JobHarness
+
+pytestmark = pytest.mark.slow
+
+charges: dict[str, int] = {}
+"""The amount that the provider has charged, by idempotency key."""
+
+
+@aj.job("repeated:charge", retry=aj.Retry(attempts=1))
+async def charge(ctx: aj.JobContext, cents: int, error: str | None = None) -> None:
+    charges.setdefault(ctx.idempotency_key, cents)
+    if error == "timeout":
+        raise TimeoutError
+    if error == "fail":
+        raise aj.Fail("The request timed out.")
+
+
+keyed = charge.options(idempotency_key="order-1", key_expires_in=60)
+
+
+@pytest.fixture(autouse=True)
+def _reset_charges() -> None:
+    charges.clear()
+
+
+@pytest.fixture
+async def harness(every_url: str) -> AsyncIterator[JobHarness]:
+    async with JobHarness(charge, store=every_url) as harness:
+        yield harness
+
+
+@pytest.mark.parametrize("error", ["timeout", "fail"])
+@pytest.mark.parametrize("seconds", [1, 61])
+async def test_other_payload_after_a_failure_is_not_charged(harness: JobHarness, error: str, seconds: int) -> None:
+    first = await keyed.dispatch(100, error)
+    await harness.advance(seconds)
+    await keyed.dispatch(200)
+    await harness.advance(1)
+    await harness.runtime.runs.replay(first.id, payload={"cents": 300})
+    await harness.advance(1)
+    assert list(charges.values()) == [100]
+
+
+async def test_dispatch_after_a_deleted_timeout_is_not_charged(harness: JobHarness) -> None:
+    first = await keyed.dispatch(100, "timeout")
+    await harness.advance(61)
+    await harness.runtime.runs.delete(first.id)
+    await keyed.dispatch(100)
+    await harness.advance(1)
+    assert list(charges.values()) == [100]
+
+
+async def test_edited_replay_that_is_submitted_twice_is_charged_once(harness: JobHarness) -> None:
+    first = await charge.dispatch(100)
+    await harness.advance(1)
+    for _ in range(2):
+        await harness.runtime.runs.replay(first.id, payload={"cents": 200})
+        await harness.advance(1)
+    assert list(charges.values()) == [100, 200]
+
+
+async def test_concurrent_dispatches_after_an_expiry_are_charged_once(harness: JobHarness) -> None:
+    await keyed.dispatch(100)
+    await harness.advance(61)
+    await asyncio.gather(keyed.dispatch(200), keyed.dispatch(200))
+    await harness.advance(1)
+    assert list(charges.values()) == [100, 200]
+
+
+async def test_dispatch_in_a_transaction_after_an_expiry_is_charged(harness: JobHarness) -> None:
+    await keyed.dispatch(100)
+    await harness.advance(61)
+    async with harness.runtime.store.engine.begin() as connection:
+        await keyed.options(tx=connection).dispatch(200)
+    await harness.advance(5)
+    assert list(charges.values()) == [100, 200]
+
+
+async def test_inline_dispatcher_renews_an_expired_key_after_a_success() -> None:
+    job = charge.options(idempotency_key="order-1", key_expires_in=1e-6)
+    with InlineDispatcher(jobs=[charge]):
+        for cents in (100, 200):
+            await job.dispatch(cents)
+    assert list(charges.values()) == [100, 200]

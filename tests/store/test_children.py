@@ -1,0 +1,223 @@
+"""The children that a retry includes, and those that a bulk retry or replay skips."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from sqlalchemy import select
+
+from actorjobs._jobs.options.unique import Unique
+from actorjobs._model.claims import Claim
+from actorjobs._model.journal import Entry, Role, Wait, WaitResult
+from actorjobs._model.run import Accepted, Outcome, Run, RunState
+from actorjobs._store.schema.tables import runs
+from actorjobs._store.sql.database import RowLocked
+from actorjobs._store.store import Store
+from actorjobs.errors import DuplicateRun, RunStateConflict
+from tests.store.conformance.features.dependencies import after
+from tests.store.conformance.support import accepted, brought_to, cancel_run, end, envelope, taken
+from tests.store.databases import Stores
+from tests.store.support import read_row, write_row
+
+WAIT = Entry("wait", "wait")
+
+
+async def try_wait(store: Store, parent: Claim, *run_ids: str, is_due: bool = False) -> object:
+    request = Wait(WAIT, (), run_ids, is_new=True, is_due=is_due, is_cancelable=True)
+    [result] = await store.journal.wait([(parent.fence, request)])
+    return result
+
+
+async def wait(store: Store, parent: Claim, *run_ids: str, is_due: bool = False) -> None:
+    assert isinstance(await try_wait(store, parent, *run_ids, is_due=is_due), WaitResult)
+
+
+async def fail(store: Store, claim: Claim) -> None:
+    await end(store, claim, Outcome.FAILED, permanent=True)
+
+
+async def fail_because_of(store: Store, parent: Claim, child_id: str) -> None:
+    await wait(store, parent, child_id)
+    await store.journal.set_roles([(parent.fence, {WAIT.name: Role.RAISED})])
+    await fail(store, parent)
+
+
+async def dead_child(store: Store, parent: Claim, **fields: Any) -> str:
+    return (await brought_to(store, RunState.DEAD_LETTERED, parent=parent.run_id, **fields)).id
+
+
+async def is_skipped(store: Store, run_id: str) -> bool:
+    [result] = await store.runs.reopen_many([run_id], None, None, skip_abandoned=True)
+    assert isinstance(result, Run) or "has stopped waiting" in str(result)
+    return not isinstance(result, Run)
+
+
+async def replay(store: Store, run_id: str, *, in_bulk: bool) -> Accepted | Exception:
+    new = (await store.runs.envelope(run_id)).model_copy(update={"is_bulk_replay": in_bulk})
+    [result] = await store.dispatches.insert([new])
+    return result
+
+
+async def replay_and_fail(store: Store, run_id: str) -> str:
+    result = await replay(store, run_id, in_bulk=False)
+    assert isinstance(result, Accepted)
+    await write_row(store, result.run_id, state=RunState.DEAD_LETTERED.value)
+    return result.run_id
+
+
+async def test_child_whose_failure_was_received_is_skipped_until_the_skip_is_overridden(store: Store) -> None:
+    parent = await taken(store)
+    child = await dead_child(store, parent)
+    await wait(store, parent, child)
+    assert await is_skipped(store, child)
+    assert "has stopped waiting" in str(await replay(store, child, in_bulk=True))
+    [run] = await store.runs.reopen_many([child], None, None)
+    assert isinstance(run, Run)
+
+
+async def test_timeout_abandons_only_unsuccessful_children(store: Store) -> None:
+    parent = await taken(store)
+    child = await taken(store, parent=parent.run_id)
+    stranger = await taken(store)
+    await wait(store, parent, child.run_id, stranger.run_id, is_due=True)
+    await fail(store, child)
+    await fail(store, stranger)
+    assert await is_skipped(store, child.run_id)
+    assert not await is_skipped(store, stranger.run_id)
+
+
+async def test_first_outcome_abandons_the_other_children(store: Store) -> None:
+    parent = await taken(store)
+    winner = await brought_to(store, RunState.SUCCEEDED, parent=parent.run_id)
+    loser = await taken(store, parent=parent.run_id)
+    await wait(store, parent, winner.id, loser.run_id)
+    await fail(store, loser)
+    assert await is_skipped(store, loser.run_id)
+    assert not (await read_row(store, winner.id)).is_abandoned
+
+
+async def test_child_is_not_skipped_before_a_wait_has_ended(store: Store) -> None:
+    parent = await taken(store)
+    awaited = await taken(store, parent=parent.run_id)
+    await wait(store, parent, awaited.run_id)
+    await fail(store, awaited)
+    await cancel_run(store, parent.run_id)
+    assert not await is_skipped(store, awaited.run_id)
+    assert not await is_skipped(store, await dead_child(store, parent))
+
+
+@pytest.mark.parametrize("force", [False, True])
+async def test_cancellation_of_a_wait_abandons_its_child(store: Store, force: bool) -> None:
+    parent = await taken(store)
+    child = await taken(store, parent=parent.run_id)
+    await wait(store, parent, child.run_id)
+    if force:
+        await store.runs.cancel_many([parent.run_id], None, None, force=True)
+    else:
+        await store.journal.save([(parent.fence, WAIT._replace(state="canceled", seq=1))])
+    await fail(store, child)
+    assert await is_skipped(store, child.run_id)
+
+
+async def test_wait_for_a_chain_abandons_its_earlier_links(store: Store) -> None:
+    parent = await taken(store)
+    first = await dead_child(store, parent)
+    [last] = await accepted(store, after(first, parent=parent.run_id))
+    await wait(store, parent, last, is_due=True)
+    assert await is_skipped(store, first)
+
+
+async def test_child_that_made_its_parent_fail_is_skipped_only_once_the_parent_is_deleted(store: Store) -> None:
+    parent = await taken(store)
+    child = await dead_child(store, parent)
+    await fail_because_of(store, parent, child)
+    assert not await is_skipped(store, child)
+    await write_row(store, child, state=RunState.DEAD_LETTERED.value)
+    await store.runs.delete(parent.run_id)
+    assert await is_skipped(store, child)
+
+
+async def test_child_is_skipped_with_its_parent(store: Store) -> None:
+    grandparent = await taken(store)
+    parent = await taken(store, parent=grandparent.run_id)
+    child = await dead_child(store, parent)
+    await fail_because_of(store, parent, child)
+    await wait(store, grandparent, parent.run_id)
+    assert await is_skipped(store, child)
+    error, included = await store.runs.reopen_many([parent.run_id], None, None, children=[child], skip_abandoned=True)
+    assert grandparent.run_id in str(error)
+    assert included is None
+
+
+async def test_replay_of_an_abandoned_child_is_abandoned_too(store: Store) -> None:
+    parent = await taken(store)
+    child = await dead_child(store, parent)
+    await wait(store, parent, child)
+    assert await is_skipped(store, await replay_and_fail(store, child))
+
+
+async def test_failed_replay_stands_in_for_the_child_that_made_its_parent_fail(store: Store) -> None:
+    parent = await taken(store)
+    child = await dead_child(store, parent)
+    await fail_because_of(store, parent, child)
+    successor = await replay_and_fail(store, child)
+    assert await store.runs.list_failed_children([parent.run_id]) == {successor: parent.run_id}
+    assert not await is_skipped(store, successor)
+
+
+async def test_retry_includes_dead_lettered_children_at_any_depth(store: Store) -> None:
+    root = await taken(store)
+    parent = await taken(store, parent=root.run_id)
+    child = await dead_child(store, parent)
+    await dead_child(store, parent)
+    await fail_because_of(store, parent, child)
+    await fail_because_of(store, root, parent.run_id)
+    children = await store.runs.list_failed_children([root.run_id])
+    assert list(children.items()) == [(parent.run_id, root.run_id), (child, parent.run_id)]
+    results = await store.runs.reopen_many([root.run_id], None, None, children=list(children), skip_abandoned=True)
+    assert [run.state for run in results if isinstance(run, Run)] == [RunState.QUEUED] * 3
+
+
+@pytest.mark.parametrize(("state", "is_child"), [(RunState.CANCELED, True), (RunState.DEAD_LETTERED, False)])
+async def test_retry_includes_no_canceled_child_and_no_other_run(store: Store, state: RunState, is_child: bool) -> None:
+    parent = await taken(store)
+    awaited = await brought_to(store, state, parent=parent.run_id if is_child else None)
+    await fail_because_of(store, parent, awaited.id)
+    assert await store.runs.list_failed_children([parent.run_id]) == {}
+    with pytest.raises(RunStateConflict, match="would only repeat"):
+        await store.runs.reopen_many([parent.run_id], None, None, atomic=True)
+
+
+@pytest.mark.parametrize("duplicate", ["parent", "child"])
+async def test_atomic_retry_changes_nothing_if_a_unique_key_is_taken(store: Store, duplicate: str) -> None:
+    rule: dict[str, Any] = {"unique": Unique().to_json()}
+    parent = await taken(store, **rule if duplicate == "parent" else {})
+    child = await dead_child(store, parent, **rule if duplicate == "child" else {})
+    await fail_because_of(store, parent, child)
+    await accepted(store, envelope(**rule))
+    with pytest.raises(DuplicateRun):
+        await store.runs.reopen_many([parent.run_id], None, None, children=[child], atomic=True)
+    assert {run.state for run in await store.runs.get_existing([parent.run_id, child])} == {RunState.DEAD_LETTERED}
+
+
+async def test_wait_does_not_end_while_another_transaction_changes_the_child(stores: Stores, any_url: str) -> None:
+    store = await stores.opened(any_url)
+    parent = await taken(store)
+    child = await dead_child(store, parent)
+    async with store.engine.begin() as connection:
+        await connection.execute(select(runs.c.id).where(runs.c.id == child).with_for_update())
+        assert isinstance(await try_wait(store, parent, child), RowLocked)
+    await wait(store, parent, child)
+
+
+async def test_wait_and_concurrent_bulk_retry_never_both_proceed(stores: Stores, any_url: str) -> None:
+    store = await stores.opened(any_url)
+    peer = await stores.opened(any_url)
+    for _ in range(25):
+        parent = await taken(store)
+        child = await dead_child(store, parent)
+        result, was_skipped = await asyncio.gather(try_wait(store, parent, child), is_skipped(peer, child))
+        has_moved_on = isinstance(result, WaitResult) and result.entry.state == "failed"
+        assert has_moved_on == was_skipped
