@@ -26,6 +26,7 @@ PUBLISHED = (
     "docs/reference/asyncapi.yaml",
     "examples/nodejs/*.*",
     "examples/nodejs/clients/*.js",
+    "examples/billing/*.*",
     "examples/documents/*.py",
     "examples/support_agent/*.py",
     "compose.yaml",
