@@ -28,12 +28,19 @@ async def change(runtime: Runtime, action: str, selection: Selection, as_json: b
         report_result(action, result, dry_run=selection.dry_run, as_json=as_json)
         return
     run_id = await runtime.runs.find(selection.run_id)
-    changed = await ACTIONS[action].apply_to_one(runtime.runs, run_id, **options)
+    changed: Run | RunHandle[Any] | None
+    children: list[Run] = []
+    if action == "retry":
+        changed, *children = await runtime.runs._retry(run_id, **options)  # pyright: ignore[reportPrivateUsage]
+    else:
+        changed = await ACTIONS[action].apply_to_one(runtime.runs, run_id, **options)
     run = await changed.run() if isinstance(changed, RunHandle) else changed
     if run is not None:
         compensates = _allows_compensation(action, options) and bool(await runtime.runs.steps(run_id))
         [run] = (await get_admin(runtime).reports.redactors()).redact_runs([run])
         _print_change(action, run, as_json, compensates=compensates)
+        if children and not as_json:
+            print_line(f"Also retried {plural(len(children), 'child run')} that made it fail.")
     else:
         print_result({"deleted": run_id}, f"Deleted run {run_id}.", as_json)
 
@@ -45,6 +52,8 @@ async def _change_many(
     if selection.dry_run or not selection.yes:
         preview = await change_many(dry_run=True)
         prompt = f"{action.capitalize()} {plural(preview.matched, 'run')}?"
+        if action == "retry" and (await change_many(has_journal=True, limit=1, dry_run=True)).matched:
+            print_error("The count includes any dead-lettered children that made these runs fail.")
         if selection.dry_run or not preview.matched:
             return preview
         if _allows_compensation(action, options):

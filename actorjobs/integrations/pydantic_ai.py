@@ -248,7 +248,8 @@ class _AgentRun:
             if _LEGACY_STEP.match(name, len(prefix)):
                 journal.gate.reject(
                     f"Step {name!r} has a name that the agent does not recognize, so the agent would repeat it. "
-                    "Finish the run with the code that started it, or replay it if its tool calls are safe to repeat."
+                    "Finish the run with the code that started it. If its tool calls are safe to repeat, you can "
+                    "instead dispatch the job with a new idempotency key."
                 )
             if (match := _TOOL_STEP.match(name, len(prefix))) and journal.entries[name].state == StepState.DONE:
                 self.unreached[int(match[1])].add(name)

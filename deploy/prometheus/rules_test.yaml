@@ -60,7 +60,7 @@ tests:
           - exp_labels: { severity: ticket, actorjobs_queue_name: emails, actorjobs_job_name: "mail:welcome" }
             exp_annotations:
               summary: Runs of mail:welcome were dead-lettered
-              action: List them with `actorjobs runs list --state dead_lettered`. Fix the cause, then run `actorjobs runs retry`.
+              action: Find the cause with `actorjobs errors list`. Fix it, then run `actorjobs errors retry GROUP`.
       - { eval_time: 40m, alertname: ActorjobsDeadLetters, exp_alerts: [] }
 
   - name: a job that dead-letters 20% of its runs raises an alert, however many duplicates are merged

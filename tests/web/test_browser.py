@@ -97,15 +97,15 @@ async def test_search_shortcut_finds_a_run_from_the_overview(page: Page, site: t
 
 
 @pytest.mark.long
-async def test_failed_runs_are_replayed_on_a_phone(browser: Browser, site: tuple[Shop, str]) -> None:
+async def test_failed_runs_are_retried_on_a_phone(browser: Browser, site: tuple[Shop, str]) -> None:
     for number in (-1, -2, -3):
         await site[0].finished_run(number, tenant="acme")
     context = await browser.new_context(viewport={"width": 390, "height": 844}, is_mobile=True, has_touch=True)
     page = await context.new_page()
     page.set_default_timeout(1000 * TIMEOUT_SECONDS)
     await page.goto(site[1])
-    await page.get_by_role("link", name="Replay 3 runs").tap()
-    await page.get_by_role("button", name="Replay 3 runs").tap()
+    await page.get_by_role("link", name="Retry 3 runs").tap()
+    await page.get_by_role("button", name="Retry 3 runs").tap()
     await expect(page.get_by_role("status")).to_contain_text("Done: 3 of 3 runs", timeout=60_000)
     await context.close()
 

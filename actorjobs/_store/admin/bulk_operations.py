@@ -27,7 +27,7 @@ PROGRESS_TIMEOUT: Final = timedelta(seconds=15)
 """The maximum time between progress reports before a process is presumed dead."""
 MAX_FAILURES: Final = 20
 """The maximum number of failed runs to store, each with a truncated reason."""
-MAX_REASON_LENGTH: Final = 300
+MAX_REASON_LENGTH: Final = 1000
 
 
 @dataclass(frozen=True)

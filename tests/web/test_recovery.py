@@ -1,0 +1,199 @@
+"""The dashboard recommends only the recoveries that work, and applies the rules for children."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncGenerator
+from html import unescape
+from typing import Any
+
+import pytest
+
+import actorjobs as aj
+from actorjobs.admin import ErrorGroup
+from tests.support.dead_letters import JOBS, Failures, create_failures, invoice
+from tests.support.waiting import TIMEOUT_SECONDS, polling
+from tests.web.test_permissions import Users
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+async def failures(every_url: str) -> Failures:
+    return await create_failures(store=every_url)
+
+
+@pytest.fixture
+async def users(every_url: str, failures: Failures) -> AsyncGenerator[Users]:
+    """Yield a dashboard without a worker, so that retried runs stay queued."""
+    runtime = aj.Runtime(store=every_url, jobs=JOBS)
+    async with runtime.client():
+        yield Users(runtime)
+
+
+async def read(users: Users, path: str, status: int = 200, **query: Any) -> str:
+    """Return a page's text without its markup."""
+    html = await users.shop.text(path, status, **query)
+    return " ".join(unescape(re.sub(r"<[^>]+>", " ", html)).split())
+
+
+async def read_buttons(users: Users, run_id: str) -> list[str]:
+    """Return the recovery buttons of a run's page. The primary button has an asterisk."""
+    [actions] = re.findall(r'<div class="actions">(.*?)</div>', await users.shop.text(f"/runs/{run_id}"), re.S)[:1]
+    buttons = re.findall(r"<(?:button|a) ([^>]*)>(?:<svg.*?</svg>)?\s*([^<]+)<", actions, re.S)
+    return [label + "*" * ("primary" in attributes) for attributes, label in buttons if label != "Delete"]
+
+
+async def apply(users: Users, action: str, **form: Any) -> dict[str, Any]:
+    """Run a bulk operation, and return its result."""
+    response = await users.shop.post("/runs/bulk", action=action, **form)
+    operation_id = response.headers["location"].rpartition("/")[2]
+    async for _ in polling():
+        operation: dict[str, Any] = (await users.request("GET", f"/api/v1/operations/{operation_id}")).json()
+        if operation["is_finished"]:
+            assert operation["error"] is None
+            return operation
+    raise AssertionError("Polling ends only with an exception.")
+
+
+async def list_requeued(users: Users) -> set[str]:
+    return {run.id for run in await users.shop.runtime.runs.list(state=["queued", "scheduled"])}
+
+
+async def find_group(users: Users, job: str) -> ErrorGroup:
+    [group] = await users.shop.runtime.errors.list(job=job)
+    return group
+
+
+async def test_run_page_offers_only_accepted_actions(users: Users, failures: Failures) -> None:
+    assert await read_buttons(users, failures.charge) == ["Retry*", "Replay", "Edit and replay"]
+    assert await read_buttons(users, failures.invalid) == ["Retry*", "Replay", "Edit and replay"]
+    assert await read_buttons(users, failures.invoice) == ["Retry*"]
+    assert await read_buttons(users, failures.saga) == ["Replay*", "Edit and replay"]
+    assert await read_buttons(users, failures.quote) == []
+    assert "runs retry --from-step price" in await read(users, f"/runs/{failures.quote}")
+
+
+async def test_run_page_warns_if_another_run_may_have_done_the_work(users: Users, failures: Failures) -> None:
+    assert await read_buttons(users, failures.abandoned) == ["Retry", "Replay", "Edit and replay"]
+    assert f"Run {failures.dunning} has stopped waiting" in await read(users, f"/runs/{failures.abandoned}")
+    assert "has stopped waiting" in await read(users, f"/runs/{failures.abandoned}/edit")
+    assert "has stopped waiting" not in await read(users, f"/runs/{failures.charge}")
+
+    await users.request("POST", f"/runs/{failures.invalid}/edit", {"field.json.amount": "10"})
+    assert await read_buttons(users, failures.invalid) == ["Retry", "Replay", "Edit and replay"]
+    assert "has superseded this run" in await read(users, f"/runs/{failures.invalid}")
+
+
+async def test_successor_decides_whether_a_run_can_be_replayed(runs_url: str) -> None:
+    async with aj.Runtime(store=runs_url, jobs=JOBS) as runtime:
+        run = await invoice.options(delay=3600).dispatch()
+        await run.cancel()
+        replay = await runtime.runs.wait((await run.replay(delay=0)).id, TIMEOUT_SECONDS)
+        users = Users(runtime)
+        assert await read_buttons(users, run.id) == ["Retry"]
+        assert f"superseded by run {replay.id}" in await read(users, f"/runs/{run.id}/edit", 409)
+
+
+async def test_error_pages_offer_a_bulk_retry_only_where_it_works(users: Users, failures: Failures) -> None:
+    async def list_retried_jobs(path: str) -> set[str]:
+        jobs = {group.id: group.job for group in await users.shop.runtime.errors.list()}
+        html = await users.shop.text(path)
+        assert "action=replay" not in html
+        return {jobs[group_id] for group_id in re.findall(r"action=retry[^\"]*q=error%3A(\w+)", html)}
+
+    for path in ("/", "/errors"):
+        assert await list_retried_jobs(path) == {"billing:charge", "billing:invoice", "billing:refund"}
+    await users.shop.post(f"/runs/{failures.invoice}/retry")
+    for path in ("/", "/errors"):
+        assert await list_retried_jobs(path) == {"billing:refund"}
+
+    for job, advice, can_retry in [
+        ("billing:charge", "would skip or refuse these runs", False),
+        ("billing:quote", "would skip or refuse these runs", False),
+        ("billing:saga", "open its run and replay it", False),
+        ("billing:refund", "To correct a wrong payload", True),
+    ]:
+        path = f"/errors/{(await find_group(users, job)).id}"
+        assert advice in await read(users, path)
+        assert bool(await list_retried_jobs(path)) == can_retry
+
+
+async def test_refused_replay_is_a_conflict(users: Users, failures: Failures) -> None:
+    path = f"/runs/{failures.invoice}"
+    requests: list[tuple[str, str, dict[str, Any] | None]] = [
+        ("GET", f"{path}/edit", None),
+        ("POST", f"{path}/edit", {}),
+        ("POST", f"{path}/replay", {}),
+        ("POST", f"/api/v1{path}/replay", {}),
+        ("POST", f"/api/v1{path}/replay", {"payload": {}}),
+    ]
+    for method, url, body in requests:
+        response = await users.request(method, url, body)
+        assert response.status_code == 409, url
+        assert ("problem+json" in response.headers["content-type"]) == url.startswith("/api")
+        assert "runs retry" in response.text
+        assert "a new idempotency key" in response.text
+    assert await list_requeued(users) == set()
+
+
+async def test_retry_of_all_matching_runs_selects_dead_letters(users: Users, failures: Failures) -> None:
+    page = await read(users, "/runs/bulk", action="retry", scope="all", q="job:billing:refund")
+    assert "Retry 1 run? This applies only to the dead letters" in page
+    await apply(users, "retry", scope="all", q="job:billing:refund")
+    assert await list_requeued(users) == {failures.invalid}
+
+    assert "only to the dead letters" not in await read(
+        users, "/runs/bulk", action="retry", scope="all", q="state:canceled"
+    )
+    await apply(users, "retry", scope="all", q="state:canceled")
+    assert await list_requeued(users) == {failures.invalid, failures.canceled}
+
+
+@pytest.mark.parametrize("action", ["retry", "replay"])
+@pytest.mark.parametrize("all_matching", [False, True])
+async def test_bulk_action_skips_and_reports_an_abandoned_child(
+    users: Users, failures: Failures, action: str, all_matching: bool
+) -> None:
+    selection = (
+        {"scope": "all", "q": "queue:payments"} if all_matching else {"id": [failures.abandoned, failures.charge]}
+    )
+    operation = await apply(users, action, **selection)
+    assert (operation["runs"], list(operation["failed"])) == (1, [failures.abandoned])
+    page = await read(users, f"/operations/{operation['id']}")
+    assert "Done: 1 of 2 runs." in page
+    assert f"This run was skipped, because run {failures.dunning} has stopped waiting" in page
+    run = await users.shop.runtime.runs.get(failures.abandoned)
+    assert (run.state, run.replayed_as) == ("dead_lettered", None)
+
+
+async def test_search_by_parent_overrides_the_skip(users: Users, failures: Failures) -> None:
+    search: dict[str, Any] = {"scope": "all", "q": f"parent:{failures.dunning}"}
+    assert "also retries the children" in await read(users, "/runs/bulk", action="retry", **search)
+    await apply(users, "retry", **search)
+    assert await list_requeued(users) == {failures.abandoned}
+
+
+@pytest.mark.parametrize("selected", ["invoice", "invoice charge", "charge invoice", ""])
+async def test_included_child_counts_once(users: Users, failures: Failures, selected: str) -> None:
+    ids = [getattr(failures, name) for name in selected.split()]
+    selection: dict[str, Any] = {"id": ids} if ids else {"scope": "all", "q": "job:billing:invoice"}
+    assert "Retry 2 runs?" in await read(users, "/runs/bulk", action="retry", **selection)
+    operation = await apply(users, "retry", **selection)
+    assert (operation["runs"], operation["total"], operation["skipped"], operation["failed"]) == (2, 2, 0, {})
+    assert await list_requeued(users) == {failures.invoice, failures.charge}
+
+
+@pytest.mark.parametrize("scope", [{"queues": ["default"]}, {"jobs": ["billing:invoice"]}, {"tenants": ["acme"]}])
+async def test_child_outside_the_scope_is_not_retried_through_its_parent(
+    users: Users, failures: Failures, scope: dict[str, Any]
+) -> None:
+    users.switch(**scope)
+    for prefix in ("", "/api/v1"):
+        assert (await users.request("POST", f"{prefix}/runs/{failures.invoice}/retry", {})).status_code == 409
+    selections: list[dict[str, Any]] = [{"id": failures.invoice}, {"scope": "all", "q": "job:billing:invoice"}]
+    for selection in selections:
+        assert "Retry 1 run?" in await read(users, "/runs/bulk", action="retry", **selection)
+        operation = await apply(users, "retry", **selection)
+        assert (operation["runs"], list(operation["failed"])) == (0, [failures.invoice])
+    assert await list_requeued(users) == set()
