@@ -79,7 +79,7 @@ async def work(payload: Work, ctx: JobContext[Seen]) -> str:
             await asyncio.Event().wait()
         if ctx.attempt <= payload.snooze:
             raise Snooze(0.3)
-        if ctx.failures < payload.fail:
+        if ctx.attempt <= payload.fail:
             raise RuntimeError("Simulated failure.")
     finally:
         seen.running -= 1

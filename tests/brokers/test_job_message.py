@@ -81,7 +81,6 @@ def test_unset_fields_are_not_sent() -> None:
         {"batch": "b"},
         {"is_intermediate": True},
         {"replay_of": "b"},
-        {"replay_from": "step"},
         {"deduplication_key": "key"},
         {"dispatched_by": "ann"},
         {"unique": {"on_conflict": "raise"}},
