@@ -7,7 +7,7 @@ concurrently are skipped.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -87,8 +87,8 @@ class BulkOptions(Criteria, total=False):
         rate: The maximum number of runs per second, at least 0.01. Unlimited by
             default.
         dry_run: Count the matching runs without changing them.
-        limit: The maximum number of runs to process. Unlimited by default. A retry
-            never separates a run from its failed children, which can exceed the limit.
+        limit: The maximum number of runs to process. Unlimited by default. A retry can
+            exceed it to keep a run together with its failed children.
         on_progress: Called as `on_progress(processed, total)` after each group of up to
             200 runs.
     """
@@ -283,7 +283,7 @@ class Bulk:
 
         async def process(run_ids: Sequence[str], function: BulkAction) -> None:
             nonlocal group_started
-            for number, part in enumerate(await self._split(plan, run_ids, _group_size(plan, tally.matched))):
+            for number, part in enumerate(await self._split(plan, tally, run_ids)):
                 group = [run_id for run_id in part if run_id not in tally.out_of_turn]
                 if number > 0 and (not group or _is_full(plan, tally)):
                     continue
@@ -318,20 +318,24 @@ class Bulk:
         await self._revisit(plan, tally)
         return tally.result()
 
-    async def _split(self, plan: Plan, run_ids: Sequence[str], size: int) -> Sequence[Sequence[str]]:
-        """Split a group that the included runs would make larger than `size`. A run stays with those it includes."""
+    async def _split(self, plan: Plan, tally: _Tally, run_ids: Sequence[str]) -> Sequence[Sequence[str]]:
+        """Split a group that the included runs would make too large."""
         if plan.list_included is None:
             return [run_ids]
-        included = Counter((await plan.list_included(run_ids)).values())
-        parts: list[list[str]] = [[]]
-        part_size = 0
+        included = defaultdict[str, list[str]](list)
+        for other_id, run_id in (await plan.list_included(run_ids)).items():
+            included[run_id].append(other_id)
+        size = _group_size(plan, tally.matched)
+        is_bounded = plan.rate is not None or plan.limit is not None
+        weights: dict[str, int] = {}
         for run_id in run_ids:
-            if parts[-1] and part_size + 1 + included[run_id] > size:
-                parts.append([])
-                part_size = 0
-            parts[-1].append(run_id)
-            part_size += 1 + included[run_id]
-        return parts
+            weight = 1 + len(included[run_id])
+            if is_bounded and weight > size and await self._select_allowed(plan, tally, [run_id]):
+                # A run stays with the runs that it includes, unless they alone would exceed the rate or the limit.
+                weights |= dict.fromkeys(reversed(included[run_id]), 1)
+                weight = 1
+            weights[run_id] = weight
+        return _pack(weights, size)
 
     async def _revisit(self, plan: Plan, tally: _Tally) -> None:
         """Process the skipped runs again until a round changes nothing."""
@@ -365,10 +369,7 @@ class Bulk:
             return ()
 
     async def _process_group(self, plan: Plan, apply: BulkAction, group: Sequence[str], tally: _Tally) -> None:
-        allowed = group
-        if self._guard.is_enabled:
-            runs = await self._fetch(plan, group)
-            allowed = [run.id for run in runs.values() if await self._is_allowed(tally.action, run)]
+        allowed = await self._select_allowed(plan, tally, group)
         tally.skipped += len(group) - len(allowed)
         if not allowed:
             return
@@ -384,6 +385,12 @@ class Bulk:
                 tally.to_revisit.append(run_id)
         tally.matched += len(results) - len(allowed)
         tally.out_of_turn.update(results.keys() - set(allowed))
+
+    async def _select_allowed(self, plan: Plan, tally: _Tally, run_ids: Sequence[str]) -> Sequence[str]:
+        if not self._guard.is_enabled:
+            return run_ids
+        runs = await self._fetch(plan, run_ids)
+        return [run.id for run in runs.values() if await self._is_allowed(tally.action, run)]
 
     async def _is_allowed(self, action: Action, run: Run) -> bool:
         try:
@@ -405,6 +412,19 @@ class Bulk:
 
 
 _MICROSECOND = timedelta(microseconds=1)
+
+
+def _pack(weights: Mapping[str, int], size: int) -> Sequence[Sequence[str]]:
+    """Divide run IDs, in order, into groups whose total weight exceeds `size` only for a single run."""
+    groups: list[list[str]] = [[]]
+    total = 0
+    for run_id, weight in weights.items():
+        if groups[-1] and total + weight > size:
+            groups.append([])
+            total = 0
+        groups[-1].append(run_id)
+        total += weight
+    return groups
 
 
 def _is_full(plan: Plan, tally: _Tally) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -15,7 +16,7 @@ from actorjobs._model.run import Accepted, Outcome, Run, RunState
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.store import Store
-from actorjobs.errors import DuplicateRun, RunStateConflict
+from actorjobs.errors import DuplicateRun
 from tests.store.conformance.features.dependencies import after
 from tests.store.conformance.support import accepted, brought_to, cancel_run, end, envelope, taken
 from tests.store.databases import Stores
@@ -95,7 +96,7 @@ async def test_first_outcome_abandons_the_other_children(store: Store) -> None:
     await wait(store, parent, winner.id, loser.run_id)
     await fail(store, loser)
     assert await is_skipped(store, loser.run_id)
-    assert not (await read_row(store, winner.id)).is_abandoned
+    assert not (await read_row(store, winner.id)).abandoned_on
 
 
 async def test_child_is_not_skipped_before_a_wait_has_ended(store: Store) -> None:
@@ -114,11 +115,22 @@ async def test_cancellation_of_a_wait_abandons_its_child(store: Store, force: bo
     child = await taken(store, parent=parent.run_id)
     await wait(store, parent, child.run_id)
     if force:
-        await store.runs.cancel_many([parent.run_id], None, None, force=True)
+        await store.runs.abandon_children([parent.run_id])
     else:
         await store.journal.save([(parent.fence, WAIT._replace(state="canceled", seq=1))])
-    await fail(store, child)
+    await write_row(store, child.run_id, state=RunState.CANCELED.value)
+    assert not await is_skipped(store, child.run_id)
+    await write_row(store, child.run_id, state=RunState.DEAD_LETTERED.value)
     assert await is_skipped(store, child.run_id)
+
+
+async def test_earlier_link_of_a_chain_can_make_the_parent_fail(store: Store) -> None:
+    parent = await taken(store)
+    first = await brought_to(store, RunState.CANCELED, parent=parent.run_id)
+    [last] = await accepted(store, after(first.id, parent=parent.run_id))
+    await store.dependencies.sweep()
+    await fail_because_of(store, parent, last)
+    assert not await is_skipped(store, first.id)
 
 
 async def test_wait_for_a_chain_abandons_its_earlier_links(store: Store) -> None:
@@ -186,19 +198,19 @@ async def test_retry_includes_no_canceled_child_and_no_other_run(store: Store, s
     awaited = await brought_to(store, state, parent=parent.run_id if is_child else None)
     await fail_because_of(store, parent, awaited.id)
     assert await store.runs.list_failed_children([parent.run_id]) == {}
-    with pytest.raises(RunStateConflict, match="would only repeat"):
-        await store.runs.reopen_many([parent.run_id], None, None, atomic=True)
+    [error] = await store.runs.reopen_many([parent.run_id], None, None)
+    assert "would only repeat" in str(error)
 
 
 @pytest.mark.parametrize("duplicate", ["parent", "child"])
-async def test_atomic_retry_changes_nothing_if_a_unique_key_is_taken(store: Store, duplicate: str) -> None:
+async def test_retry_changes_nothing_if_a_unique_key_is_taken(store: Store, duplicate: str) -> None:
     rule: dict[str, Any] = {"unique": Unique().to_json()}
     parent = await taken(store, **rule if duplicate == "parent" else {})
     child = await dead_child(store, parent, **rule if duplicate == "child" else {})
     await fail_because_of(store, parent, child)
     await accepted(store, envelope(**rule))
-    with pytest.raises(DuplicateRun):
-        await store.runs.reopen_many([parent.run_id], None, None, children=[child], atomic=True)
+    with pytest.raises(DuplicateRun) if duplicate == "child" else nullcontext():
+        await store.runs.reopen_many([parent.run_id], None, None, children=[child])
     assert {run.state for run in await store.runs.get_existing([parent.run_id, child])} == {RunState.DEAD_LETTERED}
 
 
@@ -210,6 +222,21 @@ async def test_wait_does_not_end_while_another_transaction_changes_the_child(sto
         await connection.execute(select(runs.c.id).where(runs.c.id == child).with_for_update())
         assert isinstance(await try_wait(store, parent, child), RowLocked)
     await wait(store, parent, child)
+
+
+async def test_locked_child_postpones_only_the_cancellation_of_its_own_wait(stores: Stores, any_url: str) -> None:
+    store = await stores.opened(any_url)
+    parent = await taken(store)
+    other = await taken(store)
+    child = await taken(store, parent=parent.run_id)
+    await wait(store, parent, child.run_id)
+    items = [(parent.fence, WAIT._replace(state="canceled", seq=1)), (other.fence, Entry("step", "step", "done"))]
+    async with store.engine.begin() as connection:
+        await connection.execute(select(runs.c.id).where(runs.c.id == child.run_id).with_for_update())
+        postponed, is_saved = await store.journal.save(items)
+    assert isinstance(postponed, RowLocked)
+    assert is_saved is True
+    assert await store.journal.save(items[:1]) == [True]
 
 
 async def test_wait_and_concurrent_bulk_retry_never_both_proceed(stores: Stores, any_url: str) -> None:

@@ -25,12 +25,15 @@ class Failures:
         """Treat the errors of all branches as raised along with the first."""
         self._siblings.setdefault(id(errors[0]), []).extend(errors)
 
-    def find_raised(self, error: BaseException) -> set[str]:
-        """Return the entries that caused an error. A failed fallback hides the failure before it."""
-        names = {id(failure): name for name, failure in self._errors.items()}
-        return {names[key] for key in self.trace(error, stop_at=names) if key in names}
+    def find_raised(self, error: BaseException, *, explicit: bool = False) -> set[str]:
+        """Return the entries that caused an error. A failed fallback hides the failure before it.
 
-    def trace(self, error: BaseException | None, stop_at: Collection[int] = ()) -> set[int]:
+        With `explicit`, omit the failures that were merely being handled when the error was raised.
+        """
+        names = {id(failure): name for name, failure in self._errors.items()}
+        return {names[key] for key in self.trace(error, stop_at=names, explicit=explicit) if key in names}
+
+    def trace(self, error: BaseException | None, stop_at: Collection[int] = (), *, explicit: bool = False) -> set[int]:
         """Return the IDs of an error and of the errors that led to it."""
         seen: set[int] = set()
         queue = [error]
@@ -41,7 +44,7 @@ class Failures:
             seen.add(id(error))
             queue += self._siblings.get(id(error), ())
             if id(error) not in stop_at:
-                queue += (error.__cause__, error.__context__)
+                queue += (error.__cause__, None if explicit else error.__context__)
             if isinstance(error, BaseExceptionGroup):
                 queue += cast("BaseExceptionGroup[BaseException]", error).exceptions
         return seen

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from functools import partial
 from itertools import compress
 from operator import itemgetter
 from typing import Any, NamedTuple, cast
@@ -266,31 +267,37 @@ class JournalStore(TransactionalRepository):
                 results[run.id] = result or "null"
         return results
 
-    async def save(self, items: Sequence[tuple[Fence, Entry]]) -> Sequence[bool]:
+    async def save(self, items: Sequence[tuple[Fence, Entry]]) -> Sequence[bool | RowLocked]:
         """Record entries of running attempts.
 
         Returns:
             Whether each entry was saved. It is not if another attempt owns the run, or
-                if the stored entry is already final.
+                if the stored entry is already final. The result for a canceled wait is
+                `RowLocked` if one of its children is locked.
         """
-        has_waits = any(entry.kind == StepKind.WAIT for _, entry in items)
+        # Only a canceled wait is saved this way.
+        canceled_waits = {(fence.run_id, entry.name) for fence, entry in items if entry.kind == StepKind.WAIT}
         has_cancellations = any(entry.state == StepState.CANCELED for _, entry in items)
 
-        def work(connection: Connection) -> list[bool]:
-            saved = self._save(connection, items)
-            if has_waits:
-                saved_items = compress(items, saved)
-                names = [(fence.run_id, entry.name) for fence, entry in saved_items if entry.kind == StepKind.WAIT]
-                # Only a canceled wait is saved this way.
-                abandon_awaited(self._context, connection, (run_id for run_id, _ in names), set(names))
-                unregister(connection, names)
+        def work(connection: Connection) -> list[bool | RowLocked]:
+            parent_ids = (run_id for run_id, _ in canceled_waits)
+            postponed = abandon_awaited(self._context, connection, parent_ids, canceled_waits)
+            ready = [(fence, entry) for fence, entry in items if (fence.run_id, entry.name) not in postponed]
+            results = self._save(connection, ready)
+            saved = list(compress(ready, results))
+            unregister(
+                connection, [(fence.run_id, entry.name) for fence, entry in saved if entry.kind == StepKind.WAIT]
+            )
             if has_cancellations:
-                _release_unique_keys(connection, compress(items, saved))
-            return saved
+                _release_unique_keys(connection, saved)
+            remaining = iter(results)
+            return [
+                RowLocked() if (fence.run_id, entry.name) in postponed else next(remaining) for fence, entry in items
+            ]
 
-        return await self._context.database.write(
-            work, only=None if has_waits or has_cancellations else "one statement"
-        )
+        if not (canceled_waits or has_cancellations):
+            return await self._context.database.write(partial(self._save, items=items), only="one statement")
+        return await self._context.database.write(work)
 
     def _save(self, connection: Connection, items: Sequence[tuple[Fence, Entry]]) -> list[bool]:
         # One statement cannot write a row twice, so a later version of an entry replaces an earlier one.

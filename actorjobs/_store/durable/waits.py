@@ -24,7 +24,7 @@ from actorjobs._model.run import NIL_ID, is_run_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.graph import Upstream
 from actorjobs._store.dependencies.successors import follow_successors
-from actorjobs._store.durable.children import Child, abandon, select_abandoned
+from actorjobs._store.durable.children import Abandonment, Child, abandon, select_abandoned
 from actorjobs._store.durable.inbox import PENDING, RECEIVED
 from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.run_locks import lock_runs
@@ -55,7 +55,7 @@ class _AwaitedRun(Child):
             attempt=0,
             parent=None,
             replayed_as=None,
-            is_abandoned=None,
+            abandoned_on=None,
             reason=None,
             result=None,
             finished_at=None,
@@ -194,7 +194,7 @@ class WaitGroup:
     def _abandon_children(self, fence: Fence, wait: Wait) -> None:
         """Lock the unsuccessful children of a wait that ends, which must not have been recovered meanwhile."""
         awaited = [self._awaited[run_id] for run_id in wait.runs if run_id in self._awaited]
-        children = select_abandoned(self._context, self._connection, fence.run_id, awaited)
+        children = select_abandoned(self._context, self._connection, fence.run_id, awaited, Abandonment.OUTCOME)
         locked, _ = lock_runs(self._context, self._connection, {child.id for child in children})
         for child in children:
             current = locked.get(child.id)
@@ -255,7 +255,7 @@ class WaitGroup:
 
     def write(self) -> None:
         """Update the messages, the registered waits, and the children according to the decisions."""
-        abandon(self._connection, self._abandoned)
+        abandon(self._connection, self._abandoned, Abandonment.OUTCOME)
         update_by_id(self._connection, messages, self._received)
         unregister(self._connection, self._unregistered)
         insert_rows(self._connection, self._context.dialect.insert_or_ignore(waits), self._registered)

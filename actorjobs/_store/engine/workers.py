@@ -10,7 +10,7 @@ from functools import cache
 from sqlalchemy import Connection, TextClause, and_, delete, false, insert, null, or_, select, update
 
 from actorjobs._model.lease import DEFAULT_LEASE, MAX_LEASE
-from actorjobs._store.context import Repository, reads, writes
+from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.reports import WorkerInfo
 from actorjobs._store.schema.columns import MICROSECOND, Values
@@ -205,12 +205,18 @@ class Workers(Repository):
 
         Pass `with_metadata=False` to avoid reading several kilobytes per worker.
         """
-        in_namespace = workers.c.namespace == self._context.namespace
-        query = _WORKERS if with_metadata else _WORKERS_WITHOUT_METADATA
-        query = query.where(in_namespace).order_by(workers.c.started_at, workers.c.id)
-        if ids is not None:
-            query = query.where(workers.c.id.in_(ids))
-        return [_row_to_worker(row) for row in connection.execute(query).mappings()]
+        return fetch_workers(self._context, connection, ids, with_metadata=with_metadata)
+
+
+def fetch_workers(
+    context: StoreContext, connection: Connection, ids: Sequence[str] | None = None, *, with_metadata: bool = True
+) -> Sequence[WorkerInfo]:
+    in_namespace = workers.c.namespace == context.namespace
+    query = _WORKERS if with_metadata else _WORKERS_WITHOUT_METADATA
+    query = query.where(in_namespace).order_by(workers.c.started_at, workers.c.id)
+    if ids is not None:
+        query = query.where(workers.c.id.in_(ids))
+    return [_row_to_worker(row) for row in connection.execute(query).mappings()]
 
 
 def load_active_metadata(connection: Connection, namespace: str) -> list[WorkerMetadata]:

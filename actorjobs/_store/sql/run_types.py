@@ -210,7 +210,7 @@ class RunRow(LockedRun, KeyedRun):
     expires_in: float | None
     canceled_with: str | None
     costs: str | None
-    is_abandoned: bool | None
+    abandoned_on: str | None
 
     @property
     def is_unique(self) -> bool:

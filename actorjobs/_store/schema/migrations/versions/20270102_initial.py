@@ -343,7 +343,7 @@ def _define_tables(types: _Types) -> dict[str, list[sa.Column[Any]]]:
             sa.Column("canceled_with", types.uuid),
             sa.Column("is_intermediate", sa.Boolean),
             sa.Column("costs", types.string(120)),
-            sa.Column("is_abandoned", sa.Boolean),
+            sa.Column("abandoned_on", types.string(16)),
         ],
         "actorjobs_schedules": [
             sa.Column("namespace", types.string(64), primary_key=True),
