@@ -1,1 +1,1 @@
-"""Storage for administration: runs, the audit log, personal data, keys and sessions."""
+"""Storage for administration: runs, error groups, the audit log, personal data, keys and sessions."""

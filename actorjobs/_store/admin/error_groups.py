@@ -58,6 +58,9 @@ class ErrorGroups(Repository):
         """List the groups of dead-lettered and retrying runs, largest first.
 
         Without a filter, this reads only an index and a few runs per group.
+
+        Returns:
+            Up to `MAX_GROUPS` groups.
         """
         conditions = [build_condition(self._context, among), as_indexed(LISTED_SQL), runs.c.error_group.is_not(None)]
         if group_id is not None:

@@ -1,1 +1,1 @@
-"""Read-only queries: filters, pagination, history, error groups, statistics."""
+"""Read-only queries: filters, pagination, history, statistics."""
