@@ -48,7 +48,7 @@ BEGIN
   IF to_regclass('public.actorjobs_runs') IS NOT NULL THEN
     GRANT INSERT, UPDATE, DELETE ON public.actorjobs_runs, public.actorjobs_steps, public.actorjobs_dependencies TO jobs_client;
     GRANT INSERT, UPDATE, DELETE ON public.actorjobs_batches, public.actorjobs_messages, public.actorjobs_waits TO jobs_client;
-    GRANT INSERT, DELETE ON public.actorjobs_events, public.actorjobs_streams TO jobs_client;
+    GRANT INSERT, DELETE ON public.actorjobs_events, public.actorjobs_streams, public.actorjobs_aliases TO jobs_client;
     GRANT UPDATE (error, log, trace_id), DELETE ON public.actorjobs_attempts TO jobs_client;
     GRANT INSERT ON public.actorjobs_queues TO jobs_client;
     GRANT INSERT, UPDATE ON public.actorjobs_operations TO jobs_client;

@@ -205,7 +205,8 @@ class _Tally:
 class Bulk:
     """An executor that applies a function to the matching runs, group by group."""
 
-    def __init__(self, services: Services, audit: AuditWriter) -> None:
+    def __init__(self, services: Services, audit: AuditWriter, merge_deferred: Callable[[], Awaitable[None]]) -> None:
+        self._merge_deferred = merge_deferred
         self._audit = audit
         self._store = services.store
         self._guard = services.guard
@@ -228,6 +229,7 @@ class Bulk:
         tally = _Tally(action, apply)
         if plan.dry_run:
             return await self._run(plan, tally)
+        await self._merge_deferred()  # Otherwise, the filter would match payloads that have been replaced.
         target = describe_criteria(where)
         tenant = only_name(where.tenant)
         interruption: str | None = "stopped early"

@@ -20,6 +20,7 @@ from actorjobs._model.run import Run, new_id
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._store.durable.inbox import Delivery, Message
 from actorjobs._support.clock import seconds
+from actorjobs._support.framework_hooks import is_caller_in_atomic_block
 from actorjobs.errors import InvalidOption, RunNotFound
 
 DEFAULT_EXPIRY = timedelta(days=7)
@@ -39,7 +40,7 @@ class Outgoing(NamedTuple):
 class MessageSender:
     """The implementation of `Runs.send` and `Runs.send_sync`."""
 
-    def __init__(self, context: AdminContext, get_run: Callable[[str], Awaitable[Run]]) -> None:
+    def __init__(self, context: AdminContext, resolve: Callable[..., Awaitable[Run]]) -> None:
         services = context.services
         self._inbox = services.store.inbox
         self._guard = services.guard
@@ -47,7 +48,7 @@ class MessageSender:
         self._events = services.events
         self._audit = context.audit
         self._send = context.send
-        self._get_run = get_run
+        self._resolve = resolve
         self._run_sync = context.run_sync
 
     async def send(self, outgoing: Outgoing, tx: Transaction | None) -> None:
@@ -55,7 +56,8 @@ class MessageSender:
         if tx is not None:
             tx = resolve_transaction(tx)
         try:
-            message = await self._build(outgoing)
+            # A merge would lock another run until the caller's transaction ends.
+            message = await self._build(outgoing, merge=tx is None and not await is_caller_in_atomic_block())
         except RunNotFound:
             if tx is None:
                 raise
@@ -83,7 +85,7 @@ class MessageSender:
             self._events.due_in(tx, [delivery.due])
         self._audit.record_message_sync(_describe(message, delivery), message.name, tx)
 
-    async def _build(self, outgoing: Outgoing, run: Run | None = None) -> Message:
+    async def _build(self, outgoing: Outgoing, run: Run | None = None, *, merge: bool = False) -> Message:
         """Validate, authorize, and encode a message.
 
         Pass `run` if the caller has dispatched the run but not yet committed it.
@@ -98,7 +100,7 @@ class MessageSender:
         key = None if outgoing.key is None else check_text(outgoing.key, "key", 255)
         expires_in = seconds(outgoing.expires_in, "expires_in", positive=True)
         recipient = outgoing.run if isinstance(outgoing.run, RunKey) else str(outgoing.run)
-        definition = await self._authorize(recipient, run)
+        definition = await self._authorize(recipient, run, merge=merge)
         if definition is not None and not definition.is_durable:
             raise InvalidOption(
                 f"Job {definition.name} cannot receive messages. Annotate its context as ctx: aj.DurableContext."
@@ -124,7 +126,7 @@ class MessageSender:
             expires_in=expires_in,
         )
 
-    async def _authorize(self, recipient: str | RunKey, run: Run | None) -> Definition | None:
+    async def _authorize(self, recipient: str | RunKey, run: Run | None, *, merge: bool) -> Definition | None:
         """Return the recipient's job if it is known, after applying the policy."""
         guard = self._guard
         if isinstance(recipient, RunKey):
@@ -134,7 +136,7 @@ class MessageSender:
                 await guard.require_on("send", recipient)
                 return definition
             recipient = run_id
-        run = run or await self._get_run(recipient)
+        run = run or await self._resolve(recipient, merge=merge)
         await guard.require_on("read", run)
         await guard.require_on("send", run)
         return self._jobs.get(run.job)

@@ -117,6 +117,11 @@ class DependencyResolver(Subscriber):
         self._run_ids.append(COMMIT)
         await self._check()
 
+    async def merge(self, run_id: str | None = None) -> None:
+        """Merge all committed deferred runs, or those with the unique key of a run, before returning."""
+        async for result in self._store.dependencies.merge(run_id):
+            self._publish(result)
+
     async def _sweep(self) -> bool:
         started_at = self._clock.monotonic()
         result = await self._store.dependencies.sweep()
@@ -141,6 +146,8 @@ class DependencyResolver(Subscriber):
             self._events.accepted(
                 [(callback, Accepted(run_id=callback.id, existing=False)) for callback in result.callbacks]
             )
+        if result.joined:  # Their waiters now have another run to wait for.
+            self.schedule_check(result.joined)
         if result.ended:
             self.schedule_check(result.ended, result.batches)
         return True

@@ -72,7 +72,7 @@ class JournalWriter:
         return self._writer.new_group(name, persist, timeout)
 
     async def find_runs(self, run_ids: Sequence[str]) -> Sequence[Run | None]:
-        return [run if isinstance(run, Run) else None for run in await self._store.runs.get_each(run_ids, for_all=True)]
+        return [run if isinstance(run, Run) else None for run in await self._store.runs.resolve(run_ids)]
 
     async def _send(self, messages: Sequence[Message]) -> Sequence[Delivery | Exception]:
         results = await self._store.inbox.send(messages)

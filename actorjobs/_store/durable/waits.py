@@ -117,7 +117,7 @@ class WaitGroup:
         context = self._context
         in_namespace = runs.c.namespace == context.namespace
         awaited = context.fetch_by_id(self._connection, _AwaitedRun, run_ids, in_namespace)
-        replaced_ids = [run.id for run in awaited.values() if run.replayed_as]
+        replaced_ids = [run_id for run_id in run_ids if run_id not in awaited or awaited[run_id].replayed_as]
         holders = follow_successors(context, self._connection, replaced_ids)
         holder_ids = [holder.id for holder in holders.values()]
         current = context.fetch_by_id(self._connection, _AwaitedRun, holder_ids, in_namespace)

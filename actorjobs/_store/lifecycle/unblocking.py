@@ -11,7 +11,7 @@ relies on two invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
@@ -25,7 +25,6 @@ from actorjobs._codec.encryption import is_encrypted
 from actorjobs._jobs.versions.links import merge_result
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lifecycle import is_result_rejected
-from actorjobs._model.merging import DUPLICATE_REASON
 from actorjobs._model.run import BatchState, RunState, is_run_id
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.dependencies.batches import (
@@ -46,22 +45,29 @@ from actorjobs._store.dependencies.graph import (
     upstream_runs,
 )
 from actorjobs._store.dependencies.reopening import restore_dependents
-from actorjobs._store.dependencies.successors import follow_successors, substitute
-from actorjobs._store.durable.inbox import adopt_messages
+from actorjobs._store.dependencies.successors import follow_successors, redirect_dependents, substitute
+from actorjobs._store.durable.inbox import adopt_messages, move_messages
 from actorjobs._store.durable.wakeups import signal_waits
-from actorjobs._store.lifecycle.deferral import IS_DECLARED, build_commit_dependencies, find_overtaking
+from actorjobs._store.lifecycle.deferral import (
+    IS_DECLARED,
+    catch_up,
+    find_overtaking,
+    list_deferred,
+    replace_with_aliases,
+)
 from actorjobs._store.lifecycle.transitions import Cause, finish_blocked
 from actorjobs._store.lifecycle.uniqueness import describe_as_dispatch, start_unique
 from actorjobs._store.records import RunSummary, UnblockResult
 from actorjobs._store.reports import Dependency
-from actorjobs._store.schema.bulk import delete_among, delete_rows, lock_rows, update_runs
+from actorjobs._store.schema.bulk import delete_among, lock_rows, update_runs
 from actorjobs._store.schema.columns import Values, among, read_id, unindexed
-from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, batches, dependencies, runs
+from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, OrderRank, batches, dependencies, runs
 from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps
 from actorjobs._store.sql.run_rows import row_to_summary
-from actorjobs._store.sql.run_types import KeyedRun, RunRow, SummaryRow
+from actorjobs._store.sql.run_types import KeyedRun, RunId, RunRow, SummaryRow
 from actorjobs._store.versions.results import LinkVersions
+from actorjobs._support.sequences import batched
 from actorjobs.errors import ActorJobsError
 
 Candidates: TypeAlias = tuple[Collection[str], Collection[str]]
@@ -71,7 +77,15 @@ SMALL_TABLE_ROWS = 200
 """The number of dependency rows below which `unblock` reads the whole table."""
 CORRUPT_INPUT_REASON = "corrupt: the payload or the result of a dependency cannot be read"
 
-_TIMING_COLUMNS = ("state", "available_at", "expires_at", "expires_in", "uniqueness_config")
+_TIMING_COLUMNS = (
+    "state",
+    "inserted_at",
+    "order_rank",
+    "available_at",
+    "expires_at",
+    "expires_in",
+    "uniqueness_config",
+)
 """The columns that a deferred run gets back when it acquires its unique key."""
 
 _DISPATCH_ORDER = runs.c.inserted_at, runs.c.insert_seq
@@ -206,6 +220,23 @@ class DependencyStore(Repository):
         result = await self._advance(self._find_missed)
         return replace(result, due=(*result.due, *woken.due), has_more=result.has_more or woken.has_more)
 
+    async def merge(self, run_id: str | None = None) -> AsyncIterator[UnblockResult]:
+        """Merge all deferred runs, or those with the unique key of a run, and yield each group's result.
+
+        Unlike `unblock`, this waits for the runs that another process is merging.
+        """
+        context = self._context
+        if not context.dialect.syntax.locks:
+            return
+
+        def merge_group(connection: Connection, run_ids: Sequence[str]) -> UnblockResult:
+            context.fetch_by_id(connection, RunId, run_ids, lock=True)
+            return _advance_runs(context, connection, list(run_ids))
+
+        deferred_ids = await context.database.read(partial(list_deferred, context, run_id=run_id))
+        for group in batched(deferred_ids, BATCH_SIZE):
+            yield await context.database.write(partial(merge_group, run_ids=group))
+
     def _wake_missed(self, connection: Connection) -> UnblockResult:
         resumed, check_again = signal_waits(self._context, connection)
         recipients = adopt_messages(self._context, connection, None)
@@ -322,7 +353,7 @@ def _advance_runs(context: StoreContext, connection: Connection, run_ids: list[s
     """Unblock, cancel or dead-letter the runs that no longer need to wait."""
     rows = connection.execute(_LOCK_BLOCKED, {"ids": run_ids, "namespace": context.namespace})
     locked = {run.id: run for run in _BlockedRun.read_all(rows.mappings())}
-    decisions = _decide_locked(connection, sorted(locked))
+    decisions = _decide_locked(context, connection, sorted(locked))
     causes = {run_id: cause for run_id, cause in decisions.items() if cause is not None}
     ready = [run_id for run_id in decisions if run_id not in causes]
     inputs = _merge_payloads(context, connection, ready)
@@ -333,15 +364,19 @@ def _advance_runs(context: StoreContext, connection: Connection, run_ids: list[s
     free = [run for run in free if run.id not in overtaking]
     # Read the time last, so that it is not earlier than any change observed above.
     now = context.now(connection)
-    due, canceled = _start(context, connection, free, inputs.merged, now)
-    canceled += _finish(connection, causes, RunState.CANCELED, now)
+    started = _start(context, connection, free, inputs.merged, now)
+    canceled = _finish(connection, causes, RunState.CANCELED, now)
     failed = _finish(connection, inputs.rejected, RunState.DEAD_LETTERED, now)
-    return UnblockResult(due=due, canceled=canceled, failed=failed)
+    return replace(started, canceled=[*started.canceled, *canceled], failed=failed)
 
 
-def _decide_locked(connection: Connection, run_ids: Collection[str]) -> dict[str, Cause | None]:
+def _decide_locked(context: StoreContext, connection: Connection, run_ids: Collection[str]) -> dict[str, Cause | None]:
     """Call `_decide` for locked runs, omitting the cancellations whose cause cannot be locked."""
     decisions = _decide(connection, run_ids)
+    # A merge cannot see a dependency that commits after it, which then seems to have been deleted.
+    while targets := context.resolve_aliases(connection, _list_causes(decisions)):
+        redirect_dependents(context, connection, targets)
+        decisions = _decide(connection, run_ids)
     to_cancel = [run_id for run_id, cause in decisions.items() if cause is not None]
     if to_cancel:
         # A dependency may be retried or replayed concurrently, and then its dependents must
@@ -353,6 +388,10 @@ def _decide_locked(connection: Connection, run_ids: Collection[str]) -> dict[str
         undecided = {run_id for run_id, depends_on_id in awaited if depends_on_id not in locked}
         decisions |= _decide(connection, [run_id for run_id in to_cancel if run_id not in undecided])
     return decisions
+
+
+def _list_causes(decisions: Mapping[str, Cause | None]) -> list[str]:
+    return [cause.canceled_with for cause in decisions.values() if cause is not None and cause.canceled_with]
 
 
 def _lock(connection: Connection, table: Table, ids: Collection[str]) -> set[str]:
@@ -435,12 +474,8 @@ def _start(
     rows: Sequence[_BlockedRun],
     merged: Mapping[str, _MergedInput],
     now: datetime,
-) -> tuple[list[NextAttempt], list[RunSummary]]:
-    """Unblock locked runs with their merged payloads.
-
-    Returns:
-        The runs that became due, and the unique runs that were canceled instead.
-    """
+) -> UnblockResult:
+    """Unblock locked runs with their merged payloads, unless duplicates do their work."""
     plain: dict[str, Values] = {}
     unique: dict[str, Values] = {}
     for run in rows:
@@ -451,12 +486,13 @@ def _start(
             unique[run.id] = values
         else:
             plain[run.id] = values
-    canceled = _start_unique(context, connection, unique, merged, now) if unique else []
+    result = _start_unique(context, connection, unique, merged, now) if unique else UnblockResult()
     update_runs(connection, plain)
-    canceled_ids = {summary.run_id for summary in canceled}
-    started = [run for run in rows if run.id not in canceled_ids]
+    superseded_ids = {*result.joined, *(summary.run_id for summary in result.canceled)}
+    started = [run for run in rows if run.id not in superseded_ids]
     delete_among(connection, dependencies.c.dependent_id, [run.id for run in started])
-    return [NextAttempt(run.queue, run.job, run.id, run.next_attempt) for run in started], canceled
+    due = [NextAttempt(run.queue, run.job, run.id, run.next_attempt) for run in started]
+    return replace(result, due=[*due, *result.due])
 
 
 def _start_unique(
@@ -465,15 +501,18 @@ def _start_unique(
     values: Mapping[str, Values],
     merged: Mapping[str, _MergedInput],
     now: datetime,
-) -> list[RunSummary]:
+) -> UnblockResult:
     """Acquire the keys of locked unique runs, and give the runs their new `values`.
 
+    If a duplicate holds the key, a deferred run becomes its alias, and any other run is canceled.
+
     Returns:
-        The runs that were canceled because they could not acquire their keys.
+        The runs that did not get their keys, and the duplicates that may have become due.
     """
     rows = context.fetch_by_id(connection, RunRow, values, lock=True)
     new: list[NewRun] = []
     causes: dict[str, Cause] = {}
+    deferred_at: dict[str, datetime] = {}
     updates = dict(values)
     for run in sorted(rows.values(), key=lambda run: run.dispatch_order):
         payload, input_from = merged.get(run.id, (run.payload, None))
@@ -484,17 +523,29 @@ def _start_unique(
             continue
         dispatch.row["input_from"] = input_from
         new.append(dispatch)
-        if dispatch.envelope.run_at is not None:  # The run was deferred.
-            timed = add_timestamps(dispatch, now, lambda at: at)
-            timing = {name: timed[name] for name in _TIMING_COLUMNS}
-            updates[run.id] = {**values[run.id], **timing}
-    duplicates = start_unique(context, connection, new, updates, now)
-    for run_id, other in duplicates.items():
-        causes[run_id] = Cause(f"{DUPLICATE_REASON} {other}, which does the work instead")
+        if dispatch.envelope.run_at is not None:
+            deferred_at[run.id] = run.inserted_at
+            updates[run.id] = {**values[run.id], **_restore_dispatch(run, dispatch, now)}
+    duplicates = start_unique(context, connection, new, updates, deferred_at, now)
+    joined = {run_id: other for run_id, other in duplicates.items() if run_id in deferred_at}
+    for run_id in duplicates.keys() - joined.keys():
+        causes[run_id] = Cause(f"duplicate of run {duplicates[run_id]}, which does the work instead")
     canceled = _finish(connection, causes, RunState.CANCELED, now)
-    delete_rows(connection, dependencies, build_commit_dependencies(duplicates))
     substitute(context, connection, [(rows[run_id], other) for run_id, other in duplicates.items()])
-    return canceled
+    due = move_messages(context, connection, duplicates)
+    replace_with_aliases(context, connection, joined)
+    for holder in context.fetch_by_id(connection, SummaryRow, joined.values()).values():  # It may have been replaced.
+        due.append(NextAttempt(holder.queue, holder.job, holder.id, holder.attempt + 1))
+    return UnblockResult(due=due, canceled=canceled, joined=list(joined))
+
+
+def _restore_dispatch(run: RunRow, dispatch: NewRun, now: datetime) -> Values:
+    """Give a deferred run's dispatch its place in the order, and return the values that unblock the run."""
+    dispatch.row["insert_seq"] = run.insert_seq or 0
+    dispatch.row["order_key"] = run.order_key
+    dispatch.row["order_rank"] = None if run.order_key is None else OrderRank.WAITING.value
+    timed = add_timestamps(dispatch, run.inserted_at, lambda at: at)
+    return catch_up({name: timed[name] for name in _TIMING_COLUMNS}, now)
 
 
 def _finish(connection: Connection, causes: Mapping[str, Cause], state: RunState, now: datetime) -> list[RunSummary]:

@@ -10,12 +10,12 @@ from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.group_commit import group_calls
 from actorjobs._engine.results import Results
 from actorjobs._model.lifecycle import TERMINAL
-from actorjobs._model.merging import find_merge_target, is_deferred
+from actorjobs._model.merging import is_deferred
 from actorjobs._model.run import Run, RunState
 from actorjobs._model.streams import Segment, StreamEntry, without_retracted
 from actorjobs._store.store import Store
 from actorjobs._support.pacing import sleep_until_poll
-from actorjobs.errors import StoreUnavailable
+from actorjobs.errors import RunNotFound, StoreUnavailable
 
 POLL_SECONDS = 0.05
 IDLE_POLL_SECONDS = 0.25
@@ -42,13 +42,6 @@ class StreamReader:
     async def read(self, run_id: str, after: int | None) -> AsyncIterator[StreamEntry]:
         """Yield the entries after an ID until the run has finished."""
         run = await self._get_run(run_id)
-        async for entry in self._read_own(run, after):
-            yield entry
-        if is_deferred(run) and (target_id := find_merge_target(await self._get_run(run_id))):
-            async for entry in self._read_own(await self._get_run(target_id), after):
-                yield entry
-
-    async def _read_own(self, run: Run, after: int | None) -> AsyncIterator[StreamEntry]:
         is_late = after is None and run.state in TERMINAL
         after = after or 0
         if is_late:
@@ -62,6 +55,8 @@ class StreamReader:
                 for entry in segment.entries(after):
                     yield entry
                 after = segment.last_id
+            if is_deferred(run):
+                run = await self._get_run(run.id)
 
     async def _read_stored(self, run_id: str) -> list[StreamEntry]:
         """Return the entries so far, or as many as can be read before an outage."""
@@ -85,6 +80,9 @@ class StreamReader:
                     if run.is_blocked and page.state == RunState.SCHEDULED and empty_polls % IDLE_POLLS == 0:
                         run = await self._get_run(run.id)
                         await self._check_dependencies(run)
+                except RunNotFound:
+                    run = await self._get_run(run.id)  # A deferred run's ID may have become an alias.
+                    continue
                 except StoreUnavailable:
                     await sleep_until_poll(since, IDLE_POLL_SECONDS)
                     continue

@@ -11,7 +11,7 @@ import pytest
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.run import BLOCKED_UNTIL, Accepted
 from actorjobs._model.unique_digest import DigestKind, UniqueDigest
-from actorjobs._store.lifecycle.deferral import defer, restore_timing
+from actorjobs._store.lifecycle.deferral import catch_up, defer, restore_timing
 from actorjobs._store.sql.new_rows import NewRun, envelope_to_row
 from tests.store.conformance.features.uniqueness import unique
 from tests.store.conformance.support import later
@@ -26,7 +26,7 @@ def test_deferred_run_is_blocked_without_its_key_partition_or_expiry() -> None:
     original = envelope_to_row(sent)
     blocked, row = defer(NewRun(sent, original))
     assert (blocked.run_at, blocked.delay, blocked.expires_in, blocked.unique) == (BLOCKED_UNTIL, None, None, None)
-    assert (row["expires_in"], row["partition_key"], row["order_key"], row["order_rank"]) == (None, "", None, None)
+    assert (row["expires_in"], row["partition_key"], row["order_key"]) == (None, "", original["order_key"])
     key_hash = UniqueDigest.parse(original["unique_digest"] or "").hash
     assert row["unique_digest"] == key_hash + DigestKind.DEFERRED + sent.id
 
@@ -52,6 +52,14 @@ def test_deferred_run_gets_back_the_timing_of_its_dispatch(timing: dict[str, Any
 def test_run_that_was_not_deferred_keeps_its_timing() -> None:
     sent = unique(RULE, delay=5)
     assert restore_timing(sent, NOON) == sent
+
+
+@pytest.mark.parametrize(("due_in", "available_in", "is_pinned"), [(0, 5, True), (5, 5, True), (6, 6, False)])
+def test_run_that_is_due_at_its_merge_keeps_its_position(due_in: float, available_in: float, is_pinned: bool) -> None:
+    due = later(NOON, due_in)
+    values = catch_up({"inserted_at": NOON, "available_at": due}, later(NOON, 5))
+    assert values["available_at"] == later(NOON, available_in)
+    assert (values["order_at"], values["order_inserted_at"]) == ((due, NOON) if is_pinned else (None, None))
 
 
 async def test_sqlite_defers_nothing(stores: Stores, sqlite_url: str) -> None:

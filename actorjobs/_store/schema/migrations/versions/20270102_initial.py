@@ -136,6 +136,10 @@ _TYPES = {"sqlite": _sqlite_types, "postgresql": _postgres_types, "mysql": _mysq
 
 def _define_tables(types: _Types) -> dict[str, list[sa.Column[Any]]]:
     return {
+        "actorjobs_aliases": [
+            sa.Column("id", types.uuid, primary_key=True),
+            sa.Column("run_id", types.uuid, nullable=False),
+        ],
         "actorjobs_attempts": [
             sa.Column("run_id", types.uuid, primary_key=True),
             sa.Column("number", sa.Integer, primary_key=True),
@@ -457,6 +461,9 @@ class _Index(NamedTuple):
 
 
 _INDEXES = {
+    "actorjobs_aliases": [
+        _Index("actorjobs_aliases_run", "run_id"),
+    ],
     "actorjobs_audit_log": [
         _Index("actorjobs_audit_log_action", "namespace action id"),
         _Index("actorjobs_audit_log_at", "namespace at"),
