@@ -10,8 +10,8 @@ from typing import Final
 
 from starlette.responses import Response
 
+from actorjobs._store.admin.error_groups import HALF_AN_HOUR
 from actorjobs._store.reports import ErrorGroup
-from actorjobs._store.search.error_groups import HALF_AN_HOUR
 from actorjobs._store.search.statistics import bucket_starts
 from actorjobs.web._pages.run_table import build_rows
 from actorjobs.web._render import charts
