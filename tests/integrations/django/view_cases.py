@@ -197,7 +197,7 @@ class Managing(TestCase):
             (partial(run.cancel, children=True), "canceled"),
             (partial(runs.retry, run.id), "scheduled"),
             (partial(runs.cancel_many, job=approve.name), "canceled"),
-            (partial(runs.retry_many, job=approve.name), "scheduled"),
+            (partial(runs.retry_many, job=approve.name, state="canceled"), "scheduled"),
         ):
             await change()
             assert not _deferred.get(), change

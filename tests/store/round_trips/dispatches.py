@@ -202,8 +202,8 @@ async def dispatch_in_transaction(trial: Trial, **fields: Any) -> None:
 
     results = (await asyncio.to_thread(dispatch))[: trial.size]
     await trial.store.dependencies.unblock([COMMIT], ())
-    runs = await trial.store.runs.get_each([result.run_id for result in results])
-    assert [run.replayed_as or run.id for run in runs] == ids
+    runs = await trial.store.runs.resolve([result.run_id for result in results])
+    assert [run.id for run in runs] == ids
 
 
 @operation()
@@ -212,7 +212,7 @@ async def merge_deferred(trial: Trial) -> None:
     async with trial.store.engine.begin() as tx:
         await trial.store.dispatches.insert_all(build(trial, DEBOUNCE), tx)
     with trial.measure():
-        assert len((await trial.store.dependencies.unblock([COMMIT], ())).canceled) == trial.size
+        assert len((await trial.store.dependencies.unblock([COMMIT], ())).joined) == trial.size
 
 
 @operation()
