@@ -98,9 +98,11 @@ class Failure(BaseModel, frozen=True):
             )
         if run.missing_key is not None:
             raise missing_key_error(run.missing_key)
-        payload = definition.decode_payload(encode(run.payload, limit=definition.max_size), version=run.version)
+        stored = encode(run.payload, limit=definition.max_size)
+        payload = definition.decode_payload(stored, version=run.version, unset_fields=run.unset_fields)
         if isinstance(definition.payload, ParametersPayload):  # The stored arguments may omit defaults.
-            return definition.decode_payload(definition.payload.encode_fields(payload)[1])
+            complete = definition.payload.encode_fields(payload)
+            return definition.decode_payload(complete.text, unset_fields=complete.unset_fields)
         return payload
 
     @overload

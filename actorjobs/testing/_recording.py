@@ -188,9 +188,10 @@ def _serialize(job: Any, payload: Any) -> list[Any]:
         if isinstance(schema, ParametersPayload):
             if issubclass(payload.__class__, dict):
                 forms.append(schema.partial.defaults(schema.fields) | forms[0])
-            forms.append(decode(schema.bind_many([payload])[0]))
+            [(text, _)] = schema.bind_many([payload])
+            forms.append(decode(text))
         elif not isinstance(payload, BaseModel):
-            forms.append(schema.encode(written))
+            forms.append(schema.encode(written).value)
     return forms
 
 

@@ -36,6 +36,7 @@ from actorjobs._model.run import (
     progress_report,
 )
 from actorjobs._model.streams import StreamEntry, parse_after, without_retracted
+from actorjobs._model.unset_fields import carry_unset
 from actorjobs._model.work_key import REUSED_KEY_WARNING, Renewal, derive_run_key, derive_successor_key
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, envelope_to_row
 from actorjobs.errors import (
@@ -135,11 +136,13 @@ class MemoryRun:
         self.attempts.append(attempt)
 
     def unblock(self, dependencies: Sequence[Run]) -> None:
-        payload = encode(self.run.payload)
+        own_payload = encode(self.run.payload)
+        payload = own_payload
         for after, run in zip(self.envelope.after, dependencies, strict=True):
             if after.input_fields is not None:
                 payload = merge_result(payload, after.input_fields, encode(run.result))
-        self.update(state=RunState.QUEUED, available_at=datetime.now(UTC), payload=decode(payload))
+        self.update(payload=decode(payload), unset_fields=carry_unset(self.run.unset_fields, own_payload, payload))
+        self.update(state=RunState.QUEUED, available_at=datetime.now(UTC))
         self.history[0] = replace(self.history[0], state=RunState.QUEUED)
 
 
@@ -384,7 +387,8 @@ class MemoryRuns:
             "meta": envelope.meta if reason is None else envelope.meta | {"replay_reason": reason},
         }
         if run.available_at < BLOCKED_UNTIL:  # Otherwise, the replay inherits the dependencies.
-            changes |= {"after": (), "payload": run.payload, "run_at": run.available_at if delay is None else None}
+            changes |= {"payload": run.payload, "unset_fields": run.unset_fields}
+            changes |= {"after": (), "run_at": run.available_at if delay is None else None}
         return (await self._dispatch(envelope.model_copy(update=changes))).run_id
 
 

@@ -72,7 +72,7 @@ class AuditedDispatcher:
     async def replay_edited(self, run: Run, read_payload: Callable[[], Any], reason: str | None) -> str:
         """Replay a run with an edited payload, and return the ID of the new run."""
         try:
-            return (await self._runs.replay(run.id, payload=read_payload(), reason=reason)).id
+            return (await self._runs._replay(run.id, payload=read_payload(), is_edit=True, reason=reason)).id  # pyright: ignore[reportPrivateUsage]
         except PayloadInvalid:
             # An invalid payload is audited too, because the error can depend on the run's secrets.
             await self._audit.record_start("replay invalid", f"run {run.id} of {run.job}", tenant=run.tenant)

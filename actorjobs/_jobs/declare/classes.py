@@ -528,7 +528,7 @@ def _dispatchable(
     for field in _get_fields(cls):
         if field.init and field.name not in values and field.default_factory is not dataclasses.MISSING:
             values[field.name] = field.default_factory()
-    return Dispatchable(definition, constructor_args=constructor.bind(*args, **values)[0])
+    return Dispatchable(definition, constructor_args=constructor.bind(*args, **values).value)
 
 
 def _make_constructor(cls: type[Job[Any, Any, Any]]) -> None:

@@ -19,8 +19,8 @@ class Envelopes(Sequence[Envelope]):
 
     __slots__ = ("entries", "schema", "shared")
 
-    def __init__(self, shared: Envelope, entries: Sequence[tuple[str, str, str]], schema: object) -> None:
-        """Store the template and one `(id, payload JSON, traceparent)` tuple per run."""
+    def __init__(self, shared: Envelope, entries: Sequence[tuple[str, str, str | None, str]], schema: object) -> None:
+        """Store the template and one `(id, payload JSON, unset fields, traceparent)` tuple per run."""
         self.shared = shared
         self.entries = entries
         self.schema = schema
@@ -37,8 +37,8 @@ class Envelopes(Sequence[Envelope]):
     def __getitem__(self, index: int | slice) -> Envelope | Envelopes:
         if isinstance(index, slice):
             return Envelopes(self.shared, self.entries[index], self.schema)
-        run_id, payload, traceparent = self.entries[index]
-        fields = {"id": run_id, "payload": codec.decode(payload)}
+        run_id, payload, unset_fields, traceparent = self.entries[index]
+        fields = {"id": run_id, "payload": codec.decode(payload), "unset_fields": unset_fields}
         return with_inherited_trace(self.shared.model_copy(update=fields), traceparent)
 
 

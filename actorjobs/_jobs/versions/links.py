@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
 import orjson
 
 from actorjobs._model.run import InputField
+from actorjobs._model.unset_fields import UnsetFields
 
 
 def merge_result(payload: str, input_fields: Sequence[str] | str, result: str | None) -> str:
@@ -36,3 +37,16 @@ def merge_result(payload: str, input_fields: Sequence[str] | str, result: str | 
             fields = {first: value}
         taken = {name: fields[name] for name in (first, *input_fields[1:]) if name and name in fields}
     return orjson.dumps(taken | (orjson.loads(payload) or {})).decode()
+
+
+def add_defaults(
+    payload: Any, defaults: Mapping[str, Any], unset_fields: UnsetFields | None
+) -> tuple[Any, UnsetFields | None]:
+    """Return a payload with the defaults of its absent fields, which stay unset, and its unset fields."""
+    if not isinstance(payload, dict) or not defaults:
+        return cast("Any", payload), unset_fields
+    given = cast("dict[str, Any]", payload)
+    complete = {**defaults, **given}
+    unset = {} if unset_fields is None else unset_fields.find_unchanged(complete)
+    unset.setdefault((), set()).update(defaults.keys() - given.keys())
+    return complete, UnsetFields.from_names(unset, complete, orjson.dumps(complete).decode())

@@ -28,6 +28,7 @@ from actorjobs._jobs.tenant import tenant
 from actorjobs._model import tracestate
 from actorjobs._model.payload_fingerprint import BodyFormat, digest_body
 from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, ReceivedEnvelope, is_run_id, new_traceparent
+from actorjobs._model.unset_fields import UnsetFields
 from actorjobs._tasks import Canceled, guard_cancellation
 from actorjobs.errors import (
     ActorJobsError,
@@ -180,7 +181,9 @@ class JobRecorder:
         is_raw = producer_options is None and message_fields.get("version") in (None, current_version)
         sent = codec.parse(message.body or b"{}", limit=codec.MAX_SIZE if definition is None else definition.max_size)
         fields["body_digest"] = _digest(sent, producer_options)
-        payload, is_valid = _read_payload(definition, sent, fields.get("version", 1), is_raw=is_raw)
+        if isinstance(fields.get("unset_fields"), str):  # The payload may still lose an argument below.
+            fields["unset_fields"] = UnsetFields.bind(fields["unset_fields"], codec.encode(sent))
+        content, is_valid = _read_payload(definition, sent, fields.get("version", 1), is_raw=is_raw)
         if definition and not is_valid and any(map(fields.get, ("run_at", "delay", "expires_in", "unique"))):
             # A run that is valid in another release must not lose these options below.
             version = RAW_VERSION if is_raw else fields.get("version", 1)
@@ -188,14 +191,14 @@ class JobRecorder:
                 fitted, _ = await self._store.jobs.fit_arguments(
                     self._load_defaults, definition, version, codec.encode(sent)
                 )
-                payload, is_valid = _read_payload(definition, codec.decode(fitted), version, is_raw=is_raw)
+                content, is_valid = _read_payload(definition, codec.decode(fitted), version, is_raw=is_raw)
         if is_raw and (definition is None or not is_valid):
             fields["version"] = RAW_VERSION
         if not is_valid:
             # Make the run due now, so that its first attempt dead-letters it. Uniqueness
             # would fail on this payload, and `run_at` defers the limit keys to the claim.
             fields |= {"run_at": self._clock.now(), "delay": None, "expires_in": None, "unique": None}
-        fields.update(queue=queue, payload=payload)
+        fields.update(content, queue=queue)
         try:
             envelope = ReceivedEnvelope(**fields)
         except ValidationError:
@@ -270,8 +273,10 @@ def _digest(payload: object, producer_options: Mapping[str, Any] | None) -> str:
     return digest_body(body_format, [payload, arguments])
 
 
-def _read_payload(definition: Definition | None, payload: Any, version: int, *, is_raw: bool) -> tuple[Any, bool]:
-    """Return the payload to store, and `False` if it is known to be invalid.
+def _read_payload(
+    definition: Definition | None, payload: Any, version: int, *, is_raw: bool
+) -> tuple[dict[str, Any], bool]:
+    """Return the envelope's fields for the payload, and `False` if it is known to be invalid.
 
     A raw payload uses aliases and is converted. Any other is already in the stored form.
 
@@ -279,16 +284,17 @@ def _read_payload(definition: Definition | None, payload: Any, version: int, *, 
         PayloadInvalid: The payload cannot be stored.
     """
     if definition is None or version > definition.version:
-        return payload, True
+        return {"payload": payload}, True
     if not is_raw:
-        return payload, _is_valid(definition, payload, version)
+        return {"payload": payload}, _is_valid(definition, payload, version)
     payload = payload or codec.decode(normalize_empty_payload(definition, codec.encode(payload), is_raw=True))
     try:
-        return definition.payload.encode(payload), True
+        encoded = definition.payload.encode(payload)
     except PayloadInvalid:
         if _is_valid(definition, payload, RAW_VERSION):  # It is valid, but cannot be stored unchanged.
             raise
-        return payload, False
+        return {"payload": payload}, False
+    return {"payload": encoded.value, "unset_fields": encoded.unset_fields}, True
 
 
 def _is_valid(definition: Definition, payload: object, version: int) -> bool:

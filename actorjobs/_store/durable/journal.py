@@ -592,7 +592,8 @@ class SuspensionHook:
             suspension = settlement.suspension
             if suspension.payload is not None:
                 payload = self._context.cipher.encrypt(settlement.claim.job, run.id, suspension.payload, "payload")
-                continued.append((run, {"payload": payload, "version": suspension.version}))
+                content = {"payload": payload, "unset_fields": suspension.unset_fields, "version": suspension.version}
+                continued.append((run, content))
             is_canceled = run.is_cancel_requested and not suspension.knows_cancel
             awaited = {(run.id, name) for name in suspension.awaits}
             if is_canceled or awaited & with_message:

@@ -26,6 +26,7 @@ from actorjobs._jobs.versions.links import merge_result
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lifecycle import is_result_rejected
 from actorjobs._model.run import BatchState, RunState, is_run_id
+from actorjobs._model.unset_fields import carry_unset
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.dependencies.batches import (
     BatchAction,
@@ -68,7 +69,7 @@ from actorjobs._store.sql.run_rows import row_to_summary
 from actorjobs._store.sql.run_types import KeyedRun, RunId, RunRow, SummaryRow
 from actorjobs._store.versions.results import LinkVersions
 from actorjobs._support.sequences import batched
-from actorjobs.errors import ActorJobsError
+from actorjobs.errors import ActorJobsError, PayloadInvalid
 
 Candidates: TypeAlias = tuple[Collection[str], Collection[str]]
 """The IDs of the blocked runs and of the batches that may be able to advance."""
@@ -515,7 +516,7 @@ def _start_unique(
     deferred_at: dict[str, datetime] = {}
     updates = dict(values)
     for run in sorted(rows.values(), key=lambda run: run.dispatch_order):
-        payload, input_from = merged.get(run.id, (run.payload, None))
+        payload, _, input_from = merged.get(run.id, (run.payload, None, None))
         try:
             dispatch = describe_as_dispatch(run, context.cipher.decrypt(run.id, payload))
         except ActorJobsError as error:
@@ -562,6 +563,7 @@ class _MergedInput(NamedTuple):
     """The new values of a run that takes the result of another run. The payload is in stored form."""
 
     payload: str
+    unset_fields: str | None
     input_from: str
 
 
@@ -587,6 +589,7 @@ class _Link(LinkVersions):
     """The fields that take the result, as JSON, or `None` if the dependent takes no result."""
     job: str
     payload: str
+    unset_fields: str | None
     result: str | None
     upstream_state: str | None
     upstream_reason: str | None
@@ -607,6 +610,7 @@ _LINKS = (
         dependencies,
         job=runs.c.job,
         payload=runs.c.payload,
+        unset_fields=runs.c.unset_fields,
         result=upstream_runs.c.result,
         result_version=upstream_runs.c.result_version,
         upstream_version=upstream_runs.c.version,
@@ -650,7 +654,8 @@ def _merge_payload(context: StoreContext, link: _Link, input_fields: str, inputs
         return
     try:
         payload = merge_result(link.payload, orjson.loads(input_fields), link.result)
-    except (TypeError, ValueError):
+        unset = carry_unset(link.unset_fields, link.payload, payload)
+    except (PayloadInvalid, TypeError, ValueError):
         inputs.corrupt.add(run_id)
         return
     definition = context.jobs.definitions.get(link.job)
@@ -663,4 +668,4 @@ def _merge_payload(context: StoreContext, link: _Link, input_fields: str, inputs
         )
         return
     stored = context.cipher.encrypt(link.job, run_id, payload, "payload")
-    inputs.merged[run_id] = _MergedInput(stored, link.depends_on_id)
+    inputs.merged[run_id] = _MergedInput(stored, unset, link.depends_on_id)

@@ -32,6 +32,7 @@ class NewRow(TypedDict):
     version: int
     queue: str
     payload: str
+    unset_fields: str | None
     constructor_args: str | None
     tenant: str
     traceparent: str | None
@@ -88,7 +89,12 @@ COLUMNS = (
 """The columns that `envelope_to_row` returns, in order."""
 TIMESTAMP_COLUMNS = ("state", "inserted_at", "available_at", "expires_at", "key_expires_at")
 """The columns that `add_timestamps` adds."""
-PER_RUN_COLUMNS: Sequence[Literal["id", "payload", "traceparent"]] = ("id", "payload", "traceparent")
+PER_RUN_COLUMNS: Sequence[Literal["id", "payload", "unset_fields", "traceparent"]] = (
+    "id",
+    "payload",
+    "unset_fields",
+    "traceparent",
+)
 """The columns that differ between the runs of one `Envelopes` object.
 
 They are in the same order as the values in `Envelopes.entries`.
@@ -115,8 +121,15 @@ def envelopes_to_rows(envelopes: Sequence[Envelope]) -> NewRows:
     if isinstance(row, ActorJobsError):
         return [row] * len(envelopes)
     return [
-        {**row, "id": run_id, "payload": payload, "traceparent": traceparent, "insert_seq": next(_insert_seq)}
-        for run_id, payload, traceparent in envelopes.entries
+        {
+            **row,
+            "id": run_id,
+            "payload": payload,
+            "unset_fields": unset and str(unset),
+            "traceparent": traceparent,
+            "insert_seq": next(_insert_seq),
+        }
+        for run_id, payload, unset, traceparent in envelopes.entries
     ]
 
 

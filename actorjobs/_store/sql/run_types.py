@@ -167,6 +167,7 @@ class RunRow(LockedRun, KeyedRun):
     max_attempts: int
     timeout: float | None
     payload: str
+    unset_fields: str | None
     constructor_args: str | None
     retry: str | None
     retention: float | None

@@ -101,6 +101,25 @@ def parse_payload(form: Mapping[str, Sequence[str]]) -> Any:
     return payload
 
 
+def parse_edit(form: Mapping[str, Sequence[str]], schema: Mapping[str, Any], original: Any) -> Any:
+    """Parse the editor's form, in which an untouched input neither adds nor removes a field.
+
+    The form shows `null` as a blank input, and an absent field with its default.
+
+    Raises:
+        PayloadInvalid: A JSON input does not contain valid JSON.
+    """
+    edited = parse_payload(form)
+    if RAW_PAYLOAD_FIELD in form or not isinstance(original, dict):
+        return edited
+    for name, subschema in schema.get("properties", {}).items():
+        if name not in original and "default" in subschema and edited.get(name) == subschema["default"]:
+            edited.pop(name, None)
+        elif name in original and original[name] is None:
+            edited.setdefault(name, None)
+    return edited
+
+
 def decode_payload(definition: Definition, value: Any) -> Any:
     """Decode a JSON value that uses field names, as the dashboard does, instead of aliases.
 

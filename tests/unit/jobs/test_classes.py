@@ -470,7 +470,7 @@ def test_class_payload_must_be_a_model(base: Any) -> None:
 
 
 def test_a_root_model_is_a_payload() -> None:
-    assert get_definition(make({}, Job[RootModel[list[int]], None])).payload.encode([1]) == [1]
+    assert get_definition(make({}, Job[RootModel[list[int]], None])).payload.encode([1]).value == [1]
 
 
 def test_a_result_must_be_storable() -> None:

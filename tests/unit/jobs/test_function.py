@@ -192,9 +192,12 @@ def test_a_function_takes_no_constructor_arguments() -> None:
 
 
 def test_external_json_is_encoded_as_a_payload() -> None:
-    assert send_welcome._definition.payload.encode({"email": "a", "title": "abc"}) == {"email": "a", "title": "abc"}
-    assert export._definition.payload.encode({"report_id": "7"}) == {"report_id": 7, "fmt": "pdf"}
-    assert tick._definition.payload.encode({}) == {}
+    assert send_welcome._definition.payload.encode({"email": "a", "title": "abc"}).value == {
+        "email": "a",
+        "title": "abc",
+    }
+    assert export._definition.payload.encode({"report_id": "7"}).value == {"report_id": 7, "fmt": "pdf"}
+    assert tick._definition.payload.encode({}).value == {}
 
 
 @pytest.mark.parametrize(
@@ -325,7 +328,7 @@ def test_a_union_of_models_and_an_annotated_model_are_one_payload() -> None:
     def annotated(payload: Annotated[Receipt, Field(description="x")], ctx: JobContext, /) -> None: ...
 
     assert either._definition.decode_payload('{"to": "x"}') == Receipt(to="x")
-    assert either._definition.payload.encode(Receipt(to="x")) == {"to": "x"}
+    assert either._definition.payload.encode(Receipt(to="x")).value == {"to": "x"}
     assert annotated._definition.decode_payload('{"to": "x"}') == Receipt(to="x")
 
 
@@ -343,7 +346,7 @@ def test_a_root_model_carries_any_other_type() -> None:
         return sum(payload.root)
 
     definition = handler._definition
-    assert definition.payload.encode(RootModel[list[int]]([1, 2])) == [1, 2]
+    assert definition.payload.encode(RootModel[list[int]]([1, 2])).value == [1, 2]
     assert definition.invoke(definition.decode_payload("[1, 2]"), None, fake()) == 3
 
 

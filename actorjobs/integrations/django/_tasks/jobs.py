@@ -26,9 +26,10 @@ from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.limits import check_limits
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.spec import DEFAULT_PRIORITY, JobOptions, check_job_name
-from actorjobs._jobs.payloads import ParametersPayload
+from actorjobs._jobs.payloads import EncodedPayload, ParametersPayload
 from actorjobs._model.retry import Retry, sole_error, to_timeout
 from actorjobs._model.run import CancelReason
+from actorjobs._model.unset_fields import UnsetFields
 from actorjobs.errors import (
     AttemptCanceled,
     Cancel,
@@ -154,9 +155,9 @@ class _TaskPayload(ParametersPayload):
         super().__init__([path, args, field("kwargs", annotation=dict[str, Any], default={})])
         self._task = task
 
-    def encode(self, value: object) -> Any:
+    def encode(self, value: object, *, edited: UnsetFields | None = None) -> EncodedPayload:
         """Validate a raw JSON object, and return it as `enqueue()` would store it."""
-        payload = super().encode(value)
+        payload = super().encode(value).value
         return super().encode(payload | normalize_arguments(self._task, payload["args"], payload["kwargs"]))
 
 

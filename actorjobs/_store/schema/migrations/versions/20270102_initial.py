@@ -284,6 +284,7 @@ def _define_tables(types: _Types) -> dict[str, list[sa.Column[Any]]]:
             sa.Column("max_attempts", sa.Integer, nullable=False),
             sa.Column("timeout", sa.Double),
             sa.Column("payload", types.text, nullable=False),
+            sa.Column("unset_fields", types.text),
             sa.Column("constructor_args", types.text),
             sa.Column("retry", types.text),
             sa.Column("retention", sa.Double),

@@ -1,0 +1,157 @@
+"""The record of which fields of a payload were not set, as in `model_fields_set`.
+
+A stored payload has a value for every field. A bitmap next to it has one bit per key of
+its JSON, which is 1 if the field was not set. The bitmap has no names or values, so it
+is neither encrypted nor searched for personal data.
+
+The bits follow the objects depth-first, with sorted keys, so they survive any reordering
+of keys. Trailing zeros are omitted. The text is base64, and is compressed with zlib if
+it starts with `z:`.
+
+If the payload changes, a field stays unset only if it has the same path and value. A
+field that is absent from the JSON needs no bit, because Pydantic leaves it unset.
+"""
+
+from __future__ import annotations
+
+import zlib
+from base64 import b64decode, b64encode
+from collections.abc import Iterator, Mapping, Set
+from typing import Any, Final, Self, TypeAlias
+
+import orjson
+
+from actorjobs.errors import PayloadInvalid
+
+Path: TypeAlias = tuple[str | int, ...]
+NamesByPath: TypeAlias = Mapping[Path, Set[str]]
+"""The names of the unset fields, by the path of their JSON object."""
+
+_COMPRESSED: Final = "z:"
+_MIN_COMPRESSED_BYTES: Final = 64
+
+
+class UnsetFields(str):
+    """The text of a bitmap, together with the payload that it describes.
+
+    The payload is kept as JSON text, so that any later change to it can be detected, even
+    a change in place.
+    """
+
+    __slots__ = ("payload_json",)
+
+    payload_json: str
+
+    @classmethod
+    def bind(cls, bitmap: str, payload_json: str) -> Self:
+        """Pair a bitmap with a payload, unless it already has one."""
+        if isinstance(bitmap, cls):
+            return bitmap
+        bound = cls(bitmap)
+        bound.payload_json = payload_json
+        return bound
+
+    @classmethod
+    def from_names(cls, unset: NamesByPath, payload: Any, payload_json: str) -> Self | None:
+        """Build the bitmap of a payload, or return `None` if all of its fields are set."""
+        remaining = {path: names for path, names in unset.items() if names}
+        digits: list[str] = []
+        for path, members in _walk_objects(payload):
+            if not remaining:
+                break
+            names = remaining.pop(path, ())
+            digits += ["1" if name in names else "0" for name in sorted(members)]
+        bits = "".join(digits).rstrip("0")
+        return cls.bind(_pack(bits), payload_json) if bits else None
+
+    def read_names(self, payload: Any) -> dict[Path, set[str]]:
+        """Return the unset fields, given the decoded `payload_json`.
+
+        Raises:
+            PayloadInvalid: The bitmap is malformed, or has more bits than the payload has keys.
+        """  # noqa: DOC501
+        bits = _unpack(self, max_bytes=len(self.payload_json))
+        unset: dict[Path, set[str]] = {}
+        start = 0
+        for path, members in _walk_objects(payload):
+            end = start + len(members)
+            if "1" in bits[start:end]:
+                unset[path] = {name for name, bit in zip(sorted(members), bits[start:end], strict=False) if bit == "1"}
+            if end >= len(bits):
+                return unset
+            start = end
+        raise _malformed_error()
+
+    def find_unchanged(self, payload: Any) -> dict[Path, set[str]]:
+        """Return the unset fields that have the same path and value in another payload."""
+        original = orjson.loads(self.payload_json)
+        unset = self.read_names(original)
+        before = dict(_walk_objects(original))
+        return {
+            path: {name for name in unset[path] & after.keys() if _is_same(before[path][name], after[name])}
+            for path, after in _walk_objects(payload)
+            if path in unset
+        }
+
+
+def carry_unset(bitmap: str | None, old_json: str, new_json: str) -> UnsetFields | None:
+    """Return the bitmap of a payload that may have changed.
+
+    `old_json` is the payload that `bitmap` describes. An `UnsetFields` has its own.
+
+    Raises:
+        PayloadInvalid: The bitmap is malformed.
+    """
+    if bitmap is None:
+        return None
+    old = UnsetFields.bind(bitmap, old_json)
+    if old.payload_json == new_json:
+        return old
+    payload = orjson.loads(new_json)
+    return UnsetFields.from_names(old.find_unchanged(payload), payload, new_json)
+
+
+def _walk_objects(value: Any, path: Path = ()) -> Iterator[tuple[Path, dict[str, Any]]]:
+    """Yield each object of a JSON value with its path, in the order of the bitmap."""
+    keys: Any = ()
+    if value.__class__ is dict:
+        yield path, value
+        keys = sorted(value)
+    elif value.__class__ is list:
+        keys = range(len(value))
+    for key in keys:
+        if value[key].__class__ in (dict, list):
+            yield from _walk_objects(value[key], (*path, key))
+
+
+def _is_same(first: object, second: object) -> bool:
+    # In Python, `True == 1`.
+    return orjson.dumps(first, option=orjson.OPT_SORT_KEYS) == orjson.dumps(second, option=orjson.OPT_SORT_KEYS)
+
+
+def _pack(bits: str) -> str:
+    size = (len(bits) + 7) // 8
+    raw = int(bits.ljust(size * 8, "0"), 2).to_bytes(size)
+    if size >= _MIN_COMPRESSED_BYTES and len(compressed := zlib.compress(raw)) < size:
+        return _COMPRESSED + b64encode(compressed).decode()
+    return b64encode(raw).decode()
+
+
+def _unpack(text: str, *, max_bytes: int) -> str:
+    try:
+        raw = b64decode(text.removeprefix(_COMPRESSED), validate=True)
+        if text.startswith(_COMPRESSED):
+            decompressor = zlib.decompressobj()
+            raw = decompressor.decompress(raw, max_bytes)  # A publisher could send a decompression bomb.
+            if not decompressor.eof:
+                raise _malformed_error()
+    except (ValueError, zlib.error):
+        raise _malformed_error() from None
+    return format(int.from_bytes(raw), f"0{len(raw) * 8}b").rstrip("0")
+
+
+def _malformed_error() -> PayloadInvalid:
+    return PayloadInvalid(
+        "Expected unset_fields to be the bitmap that a job has built for this payload, got another value. "
+        "Build the envelope again with the job, or remove unset_fields to treat every field as set."
+    )
