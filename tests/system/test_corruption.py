@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 import httpx
@@ -20,6 +21,7 @@ from sqlalchemy.exc import DBAPIError
 from starlette.applications import Starlette
 
 import actorjobs as aj
+from actorjobs._model.run import new_id
 from actorjobs._store.records import AttemptStats
 from actorjobs._store.schema.columns import EPOCH, HexBytes, LongText, ShortText, UtcDateTime
 from actorjobs._store.schema.tables import DURATION_BUCKETS, metadata
@@ -275,6 +277,9 @@ async def test_corrupt_rows_in_other_tables_do_not_affect_runs(
         for table in metadata.sorted_tables:
             if table.name == "actorjobs_dependencies":
                 await mail.options(after=await order.dispatch(Order(n=1), delay=3600)).dispatch(1)
+            elif table.name == "actorjobs_aliases":
+                alias = insert(table).values(id=new_id(), run_id=(await mail.dispatch(1)).id)
+                await shop.transact(partial(Connection.execute, statement=alias))
             if table.name != "actorjobs_runs":
                 await _check_table(shop, table, select_columns(table))
 

@@ -22,5 +22,5 @@ async def test_alias_leads_to_its_run_but_is_not_listed(postgres_url: str) -> No
         assert holder.id in await users.shop.text(f"/runs/{alias}")
         assert (await users.request("GET", f"/api/v1/runs/{alias}")).json()["id"] == holder.id
         assert alias not in (await users.request("GET", "/api/v1/runs")).text
-        canceled = (await users.request("POST", f"/api/v1/runs/{alias}/cancel", json={})).json()
+        canceled = (await users.request("POST", f"/api/v1/runs/{alias}/cancel", {})).json()
         assert (canceled["id"], canceled["state"]) == (holder.id, "canceled")
