@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from typing import Annotated, Any
 
 import pytest
@@ -149,6 +150,42 @@ async def test_new_tenants_in_a_fair_queue_do_not_starve_an_expensive_run(
                 await job.options(tenant="expensive").dispatch("expensive", 95)
             await clock.advance(25)
     assert calls.minutes["expensive"] == 1
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("has_other_runs", [True, False])
+async def test_expensive_run_of_a_served_tenant_keeps_its_turn(
+    make_runtime: MakeRuntime, every_url: str, clock: aj.VirtualClock, calls: Calls, has_other_runs: bool
+) -> None:
+    job = calls.job()
+    other = calls.job((), "other:work")
+    async with make_runtime(job, other, store=every_url, clock=clock, queues={"default": aj.Queue(fair_by="tenant")}):
+        await job.options(tenant="acme").dispatch("first", 20)
+        await job.options(tenant="acme").dispatch("expensive", 90)
+        for number in range(3):
+            await clock.advance(40)
+            if has_other_runs:
+                await other.options(tenant="acme").dispatch("other")
+            await job.options(tenant=f"cheap{number}").dispatch("cheap", 20)
+    assert calls.minutes["expensive"] == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [1, 3])
+async def test_expensive_backlog_and_cheap_tenants_take_turns(
+    make_runtime: MakeRuntime, every_url: str, clock: aj.VirtualClock, calls: Calls, workers: int
+) -> None:
+    job = calls.job()
+    queues = {"default": aj.Queue(fair_by="tenant")}
+    async with AsyncExitStack() as stack:
+        for _ in range(workers):
+            runtime = await stack.enter_async_context(make_runtime(job, store=every_url, clock=clock, queues=queues))
+        await runtime.dispatch_many([job.options(tenant="acme").envelope(f"big{number}", 90) for number in range(12)])
+        for number in range(12):
+            await clock.advance(45)
+            await runtime.dispatch_many([job.options(tenant=f"t{number}").envelope(f"cheap{number}", 20)])
+    # Each worker keeps its own turns.
+    assert {"big0", "big1", "big2", *(f"cheap{number}" for number in range(5))} <= calls.minutes.keys()
 
 
 async def test_run_that_waits_for_another_limit_holds_back_nothing(

@@ -37,6 +37,8 @@ class Budgets:
         """The first run of each weighted partition that could not be afforded."""
         self.holders: dict[str, str] = {}
         """The partition of the run that holds back each key."""
+        self.holder_ids: set[str] = set()
+        """The IDs of the runs that hold back a key."""
         self.shortfalls: dict[str, int] = {}
         """The lowest cost that each key could not afford."""
         self._spent: dict[str, dict[str, int]] = {}
@@ -68,6 +70,7 @@ class Budgets:
             self.shortfalls[key] = min(costs[key], self.shortfalls.get(key, costs[key]))
         if len(short) == 1:  # Otherwise, one customer's empty budget could stall a budget that all of them share.
             self.holders[short[0]] = partition_key
+            self.holder_ids.add(run_id)
         return False
 
     def sum_costs(self, claims: Iterable[Claim]) -> Mapping[tuple[str, str], int]:

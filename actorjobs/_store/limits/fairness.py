@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from typing import NamedTuple
@@ -11,6 +11,7 @@ from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._store.limits.budgets import Budgets
 
 MAX_FAIRNESS_KEYS = 10_000
+MAX_HOLDER_IDS = 10_000
 
 
 class Capacity(NamedTuple):
@@ -36,6 +37,8 @@ class Choice(NamedTuple):
     virtual_time: float
     fairness_times: dict[str, float]
     """The new virtual time of each fairness key that was served."""
+    holder_ids: Collection[str] = ()
+    """The runs that had their turn, but are waiting for a budget."""
 
 
 @dataclass(slots=True)
@@ -48,6 +51,8 @@ class FairQueueState:
     weight: Callable[[str], float] = lambda _fairness_key: 1.0
     virtual_time: float = 0.0
     fairness_times: dict[str, float] = field(default_factory=dict[str, float])
+    holder_ids: set[str] = field(default_factory=set[str])
+    """The runs that keep their turn while they wait for a budget, or new keys would keep overtaking them."""
 
     def get_virtual_time(self, fairness_key: str) -> float:
         # A new or idle key starts at the current virtual time, or it would starve the others.
@@ -60,6 +65,10 @@ class FairQueueState:
             self.fairness_times = {
                 fairness_key: time for fairness_key, time in self.fairness_times.items() if time > self.virtual_time
             }
+        if len(self.holder_ids) > MAX_HOLDER_IDS:  # Runs that were canceled or claimed elsewhere accumulate.
+            self.holder_ids.clear()
+        self.holder_ids.update(choice.holder_ids)
+        self.holder_ids.difference_update(choice.run_ids)
 
 
 def choose(
@@ -67,8 +76,9 @@ def choose(
 ) -> Choice:
     """Choose runs from each partition's candidates, and spend their costs from `budgets`.
 
-    The highest priority goes first, then the least served fairness key, then the oldest
-    run. A queue without `fair_by` has a single fairness key.
+    The highest priority goes first, then a run that has kept its turn, then the least
+    served fairness key, then the oldest run. A queue without `fair_by` has a single
+    fairness key.
     """
     # A run is its negated priority, ID, and partition key. The best run of a fairness key is last.
     waiting: dict[str, list[tuple[int, str, str]]] = {}
@@ -77,13 +87,16 @@ def choose(
         runs = waiting.setdefault(parsed.fairness_key or "", [])
         runs.extend((-parsed.priority, run_id, partition_key) for run_id in run_ids)
 
+    def build_entry(fairness_key: str, time: float) -> tuple[int, bool, float, str, str]:
+        rank, run_id, _ = waiting[fairness_key][-1]
+        return rank, run_id not in state.holder_ids, time, run_id, fairness_key
+
     # The heap has one entry per fairness key, for its best run.
-    heap: list[tuple[int, float, str, str]] = []
+    heap: list[tuple[int, bool, float, str, str]] = []
     for fairness_key, runs in waiting.items():
         if runs:
             runs.sort(reverse=True)
-            rank, next_id, _ = runs[-1]
-            heap.append((rank, state.get_virtual_time(fairness_key), next_id, fairness_key))
+            heap.append(build_entry(fairness_key, state.get_virtual_time(fairness_key)))
     heapify(heap)
 
     remaining = dict(capacity.keys)
@@ -91,7 +104,7 @@ def choose(
     virtual_time = state.virtual_time
     fairness_times: dict[str, float] = {}
     while heap and len(chosen) < capacity.total:
-        _, time, _, fairness_key = heappop(heap)
+        _, _, time, _, fairness_key = heappop(heap)
         _, run_id, partition_key = waiting[fairness_key].pop()
         keys = [key for key in PartitionKey.parse(partition_key).limit_keys if key in remaining]
         has_capacity = all(remaining[key] > 0 for key in keys)
@@ -103,6 +116,5 @@ def choose(
             time += 1 / state.weight(fairness_key)
             fairness_times[fairness_key] = time
         if waiting[fairness_key]:
-            rank, next_id, _ = waiting[fairness_key][-1]
-            heappush(heap, (rank, time, next_id, fairness_key))
-    return Choice(chosen, virtual_time, fairness_times)
+            heappush(heap, build_entry(fairness_key, time))
+    return Choice(chosen, virtual_time, fairness_times, () if budgets is None else budgets.holder_ids)

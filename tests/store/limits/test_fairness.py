@@ -63,3 +63,13 @@ def test_keys_without_a_lead_are_forgotten_when_there_are_too_many(monkeypatch: 
 def test_runs_without_a_fairness_key_share_the_empty_key() -> None:
     candidates = {PartitionKey(4, None, ("api",)).format(): ["1"], partition(""): ["2"]}
     assert choose(candidates, Capacity(2, {}), FairQueueState()).fairness_times == {"": 2.0}
+
+
+def test_run_keeps_its_turn_until_it_starts_but_not_against_a_higher_priority() -> None:
+    state = FairQueueState()
+    state.record(Choice([], 0.0, {"a": 1.0}, holder_ids={"2"}))
+    candidates = {partition("a"): ["2", "3"], partition("b"): ["1"], partition("c", priority=9): ["4"]}
+    choice = choose(candidates, Capacity(4, {}), state)
+    assert choice.run_ids == ["4", "2", "1", "3"]
+    state.record(choice)
+    assert not state.holder_ids
