@@ -330,10 +330,19 @@ class Batches:
                 await self._results.check_can_wait()
                 await sleep_until_poll(started_at, EVENT_POLL_SECONDS)
 
+    async def _list_tree(self, batch_id: str) -> Sequence[str]:
+        """Return the IDs of a batch and its nested batches, depth first.
+
+        Raises:
+            PolicyDenied: The policy does not allow listing the runs of its tenant.
+        """
+        await authorize_batch(self._guard, self._store, batch_id)
+        return await self._store.batches.list_tree(batch_id)
+
     async def _page(
         self, batch_id: str, state: RunState, *, limit: int, cursor: str | None, intermediate: bool
     ) -> tuple[Sequence[Run], str | None]:
-        """List one page of a batch's runs in dispatch order.
+        """List one page of a batch's own runs that the policy allows, in dispatch order.
 
         Runs that already existed when they were added to the batch are appended to the
         last page, which can therefore exceed `limit`.
@@ -350,9 +359,7 @@ class Batches:
 
         Raises:
             InvalidOption: `cursor` is invalid.
-            PolicyDenied: The policy does not allow listing the runs of its tenant.
         """
-        await authorize_batch(self._guard, self._store, batch_id)
         where = RunFilter(batch=batch_id, state=(state,))
         page = await self._store.runs.list(
             where, limit=limit, cursor=cursor, oldest_first=True, intermediate=intermediate

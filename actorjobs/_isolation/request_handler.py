@@ -87,6 +87,8 @@ class RequestHandler:
                 return [to_json(result) for result in await self._accept(envelopes)]
             case "batch":
                 return to_json(await self._dispatcher.batches.get(request["batch_id"]))
+            case "tree":
+                return await self._dispatcher.batches._list_tree(request["batch_id"])
             case "page":
                 page, cursor = await self._dispatcher.batches._page(
                     request["batch_id"],

@@ -55,6 +55,26 @@ async def test_only_the_last_link_is_a_result(every_url: str, monkeypatch: pytes
         assert len([run async for run in batch.runs()]) == 8
 
 
+async def test_results_include_inner_batches(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batch_module, "PAGE_SIZE", 1)
+    shared = download.options(idempotency_key="shared")
+    async with aj.Runtime(jobs=[download, load], store=every_url) as runtime:
+        async with runtime.batch("import") as batch:
+            async with batch.batch("east", then=download.envelope(99)) as east:
+                await east.dispatch(aj.chain(download.step(2), load.step()))
+                await east.dispatch(shared, 3)
+                async with batch.batch("west") as west:
+                    await west.dispatch_many([download.envelope(5), shared.envelope(3)])
+                async with east.batch("city") as city:
+                    await city.dispatch(download, 4)
+            await batch.dispatch(download, 1)
+        await ended(runtime, batch)
+        assert await list_results(batch) == [1, 20, 3, 4, 5]
+        assert await list_results(west) == [5, 3]
+        assert len([run async for run in batch.runs()]) == 6
+        assert [run async for run in batch.runs("dead_lettered")] == []
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("link", ["download", "load"])
 @pytest.mark.parametrize("remedy", ["retry", "replay", "dispatch"])

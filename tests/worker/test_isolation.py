@@ -207,7 +207,8 @@ async def test_dispatches_go_through_the_worker(make_runtime: MakeRuntime) -> No
 async def test_batch_callback_in_a_child_reads_its_batch(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.echo, jobs.join) as runtime:
         async with runtime.batch("texts", then=jobs.join) as batch:
-            await batch.dispatch(jobs.echo, "one")
+            async with batch.batch("inner") as inner:
+                await inner.dispatch(jobs.echo, "one")
             await batch.dispatch(aj.chain(jobs.echo.step("two"), jobs.echo.step()))
         await ended(runtime, batch)
         [then] = await runtime.runs.list(batch=f"then:{batch.id}")

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeAlias, TypeGuard, TypeVar, overload
 
 from typing_extensions import Unpack
@@ -57,6 +58,10 @@ class BatchClient(Protocol):
     """The methods of a runtime that a `Batch` uses."""
 
     async def get(self, batch_id: str) -> BatchInfo: ...
+
+    async def _list_tree(self, batch_id: str) -> Sequence[str]:
+        """Return the IDs of the batch and its nested batches, depth first."""
+        ...
 
     async def _page(
         self, batch_id: str, state: RunState, *, limit: int, cursor: str | None, intermediate: bool
@@ -301,6 +306,9 @@ class Batch:
     async def runs(self, state: RunState | str | None = None) -> AsyncIterator[Run]:
         """Iterate over the batch's runs, fetching them 500 at a time.
 
+        The batch's own runs come first, followed by those of each nested batch, at any
+        depth and in order of creation. Callbacks are not included.
+
         Args:
             state: Yield only runs in this state. By default, all runs are yielded,
                 grouped by state. `"succeeded"` yields only the last link of each chain,
@@ -322,15 +330,21 @@ class Batch:
         """
         states = list(RunState) if state is None else [RunState(check_choice(state, "state", RunState))]
         intermediate = states != [RunState.SUCCEEDED]
-        for run_state in states:
+        batch_ids = await self._dispatcher.batches._list_tree(self.id)
+        seen: set[str] = set()
+        for run_state, batch_id in product(states, batch_ids):
             cursor = None
             is_first = True
             while is_first or cursor is not None:
                 page, cursor = await self._dispatcher.batches._page(
-                    self.id, run_state, limit=PAGE_SIZE, cursor=cursor, intermediate=intermediate
+                    batch_id, run_state, limit=PAGE_SIZE, cursor=cursor, intermediate=intermediate
                 )
                 is_first = False
                 for run in page:
+                    if run.id in seen:
+                        continue
+                    if len(batch_ids) > 1:  # A deduplicated run can belong to several batches.
+                        seen.add(run.id)
                     check_result_stored(run)
                     yield run
 
