@@ -1,7 +1,13 @@
-"""Detect the uncommitted writes that a checkpoint would outlive.
+"""Detect the open transactions that a checkpoint or a durable step would outlive.
 
 A checkpoint commits on its own connection. It is checked against the injected sessions
 and connections, and those that the caller or a finished task of its handler has used.
+
+A step is checked against the transactions that it has used, even for a read. A later
+transaction on the same connection may belong to another run, and does not count.
+
+In both cases, a task that is still running may commit its own transaction. Bare database
+drivers are not detected. All references are weak, so no connection is kept alive.
 """
 
 from __future__ import annotations
@@ -10,15 +16,17 @@ import asyncio
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from functools import cache, partial
-from typing import Any
+from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet, ref
 
+from actorjobs._compat.asyncio import find_running_loop
 from actorjobs._imports import import_object
 from actorjobs._jobs.dispatch.routing import effect_scope, running_handler
+from actorjobs._model.transaction import STORE_CONNECTION
 from actorjobs._support.framework_hooks import is_in_atomic_block
-from actorjobs._support.lifetime import ExpiringVar, current_lifetime
+from actorjobs._support.lifetime import ExpiringVar, Lifetime, current_lifetime
 from actorjobs.errors import Fail, InvalidOption
 
 _WRITE = re.compile(
@@ -26,14 +34,18 @@ _WRITE = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 
+_TaskReference: TypeAlias = ref[asyncio.Task[Any]]
+
 _watched = ExpiringVar[WeakSet[Any]]("actorjobs_watched_sessions")
 """The caller's sessions and connections. A set never changes, because tasks share it."""
 _owners = WeakKeyDictionary[Any, ref[Any]]()
 """The session, or the connection itself, that commits each connection's writes."""
-_written = WeakSet[Any]()
-"""The transactions that have executed a write."""
-_last_uses = WeakKeyDictionary[Any, tuple[object, ref[asyncio.Task[Any]]]]()
-"""The scope and the task that last used each session or connection."""
+_writers = WeakKeyDictionary[Any, set[Lifetime | None]]()
+"""The attempts that have executed a write in each transaction."""
+_autocommitted = WeakSet[Any]()
+"""The transactions of sessions whose connection commits each statement."""
+_uses = WeakKeyDictionary[Any, WeakKeyDictionary[Any, set[_TaskReference | None]]]()
+"""The tasks that have used each transaction, by handler, branch, or try. A thread is `None`."""
 
 
 class UncommittedWrites(InvalidOption, Fail):
@@ -49,24 +61,64 @@ def require_commit() -> None:
         )
 
 
-def _identify_scope() -> object:
-    """Identify the calling attempt and step, without keeping their sessions alive."""
-    return current_lifetime.get(), id(effect_scope.get())
+def has_open_transaction(scope: object, *, ignore_joined: bool) -> bool:
+    """Return `True` if a step or branch has used a transaction that is still open.
+
+    Args:
+        scope: The step's try, or the branch.
+        ignore_joined: Whether to ignore a connection's transaction if a session has
+            joined it. The session's own transaction still counts.
+    """
+    caller = _find_task()
+    for owner, tasks in _find_open(scope):
+        if ignore_joined and owner in _owners and _owners[owner]() is not owner:
+            continue
+        if owner.get_transaction() in _autocommitted and not _has_changes(owner):
+            continue
+        if any(task is None or task() is caller or _has_finished(task) for task in tasks):
+            return True
+    return False
 
 
 def _find_left_by_tasks() -> Iterator[object]:
-    """Yield the sessions and connections of finished tasks. A running task may still commit its own."""
-    for reference in _last_uses.keyrefs():  # This is a copy, so other threads can add keys.
-        if (owner := reference()) is not None:
-            scope, task_reference = _last_uses[owner]
-            task = task_reference()
-            if scope == _identify_scope() and (task is None or task.done()):
-                yield owner
+    """Yield the sessions and connections that finished tasks have left in a transaction."""
+    for owner, tasks in _find_open(_find_scope()):
+        if any(task is not None and _has_finished(task) for task in tasks):
+            yield owner
+
+
+def _find_open(scope: object) -> Iterator[tuple[Any, set[_TaskReference | None]]]:
+    """Yield the session or connection of each open transaction of a scope, with its tasks."""
+    if scope not in _uses:
+        return
+    for reference in _uses[scope].keyrefs():  # This is a copy, so other threads can add keys.
+        if (transaction := reference()) is not None:
+            owner = transaction.session if hasattr(transaction, "session") else transaction.connection
+            if owner.get_transaction() is transaction:
+                yield owner, _uses[scope][transaction].copy()
+
+
+def _find_scope() -> object:
+    return effect_scope.get() or running_handler.get()
+
+
+def _find_task() -> asyncio.Task[Any] | None:
+    return asyncio.current_task() if find_running_loop() else None
+
+
+def _has_finished(reference: _TaskReference) -> bool:
+    task = reference()
+    return task is None or task.done()
 
 
 def _has_writes(owner: Any) -> bool:
-    if owner.get_transaction() in _written:
-        return True
+    transaction = owner.get_transaction()
+    # A thread that has not copied the attempt's context has no lifetime.
+    is_written = transaction in _writers and not _writers[transaction].isdisjoint({current_lifetime.get(), None})
+    return is_written or _has_changes(owner)
+
+
+def _has_changes(owner: Any) -> bool:
     is_session = hasattr(owner, "dirty")
     return is_session and bool(owner.new or owner.deleted or any(map(owner.is_modified, owner.dirty)))
 
@@ -99,14 +151,14 @@ def track_sessions() -> None:
     """Start tracking the sessions and connections of handlers, if the process uses SQLAlchemy."""
     if "sqlalchemy" in sys.modules:
         # A listener for a connection event would make every engine dispatch all of those events.
-        listen_once("sqlalchemy:Engine", _on_execute, "do_execute", "do_executemany", "do_execute_no_params")
+        _listen_once("sqlalchemy:Engine", _on_execute, "do_execute", "do_executemany", "do_execute_no_params")
     if "sqlalchemy.orm" in sys.modules:
-        listen_once("sqlalchemy.orm:Session", _on_transaction, "after_transaction_create")
-        listen_once("sqlalchemy.orm:Session", _on_connection, "after_begin")
+        _listen_once("sqlalchemy.orm:Session", _on_session_use, "after_transaction_create", "after_attach")
+        _listen_once("sqlalchemy.orm:Session", _on_connection, "after_begin")
 
 
 @cache
-def listen_once(target: str, callback: Callable[..., None], *names: str) -> None:
+def _listen_once(target: str, callback: Callable[..., None], *names: str) -> None:
     """Register a listener for events of the SQLAlchemy class at `module:name`."""
     from sqlalchemy import event
 
@@ -114,34 +166,52 @@ def listen_once(target: str, callback: Callable[..., None], *names: str) -> None
         event.listen(import_object(target), name, callback)
 
 
-def _on_transaction(session: object, _transaction: object) -> None:
-    if _watched.get() is not None or running_handler.get() is not None:
-        _record_use(session)
+def track_connection(connection: Any) -> None:
+    """Record that a step or branch is using a connection's transaction."""
+    if effect_scope.get() is not None and _can_roll_back(connection):
+        _record_use(connection)
+
+
+def _on_session_use(session: object, _subject: object) -> None:
+    if _watched.get() is not None or _find_scope() is not None:
+        _watch_owner(session)
 
 
 def _on_execute(_cursor: object, statement: str, *details: Any) -> None:
-    if running_handler.get() is None or details[-1] is None or not _WRITE.match(statement):
+    if _find_scope() is None or details[-1] is None:
         return
     connection = details[-1].root_connection
+    track_connection(connection)
+    if not _WRITE.match(statement) or not _can_roll_back(connection):
+        return
     owner = _owners[connection]() if connection in _owners else None
     if owner is None or not owner.in_transaction():
         owner = connection
         _watch_statements(connection, owner)
-    _record_use(owner)
+    _watch_owner(owner)
 
 
-def _record_use(owner: object) -> None:
+def _watch_owner(owner: object) -> None:
     watched = _watched.get() or ()
     if owner not in watched:
         _watched.set(WeakSet([*watched, owner]))
-    with suppress(RuntimeError):  # The thread has no event loop.
-        if (task := asyncio.current_task()) is not None:
-            _last_uses[owner] = _identify_scope(), ref(task)
+    _record_use(owner)
 
 
-def _on_connection(session: object, _transaction: object, connection: Any) -> None:
+def _record_use(owner: Any) -> None:
+    scope = _find_scope()
+    transaction = owner.get_transaction()
+    if scope is not None and transaction is not None:
+        task = _find_task()
+        transactions = _uses.setdefault(scope, WeakKeyDictionary())
+        transactions.setdefault(transaction, set()).add(None if task is None else ref(task))
+
+
+def _on_connection(session: Any, _transaction: object, connection: Any) -> None:
     if session in (_watched.get() or ()):
         _watch_statements(connection, session)
+        if _is_autocommit(connection):
+            _autocommitted.add(session.get_transaction())
 
 
 def _watch_statements(connection: Any, owner: object) -> None:
@@ -157,10 +227,21 @@ def _on_statement(connection: Any, _cursor: object, statement: str, *_details: o
     owner = _owners[connection]()
     transaction = None if owner is None else owner.get_transaction()
     if transaction is not None and _WRITE.match(statement) and not _is_autocommit(connection):
-        _written.add(transaction)
+        _writers.setdefault(transaction, set()).add(current_lifetime.get())
+
+
+def _can_roll_back(connection: Any) -> bool:
+    """Return `True` if the connection is in a transaction of the application."""
+    return connection.in_transaction() and STORE_CONNECTION not in connection.info and not _is_autocommit(connection)
 
 
 def _is_autocommit(connection: Any) -> bool:
     if connection.get_execution_options().get("isolation_level") == "AUTOCOMMIT":
         return True
-    return getattr(connection.connection.dbapi_connection, "autocommit", None) is True
+    pooled = connection.connection
+    if getattr(pooled.dbapi_connection, "autocommit", None) is True:
+        return True
+    driver = pooled.driver_connection
+    if connection.dialect.name == "sqlite":  # Without an isolation level, the application may send its own BEGIN.
+        return getattr(driver, "isolation_level", "") is None and not driver.in_transaction
+    return hasattr(driver, "get_autocommit") and bool(driver.get_autocommit())  # MySQL

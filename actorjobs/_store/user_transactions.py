@@ -17,6 +17,7 @@ from sqlalchemy.exc import DBAPIError, UnboundExecutionError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.util import greenlet_spawn
 
+from actorjobs._jobs.sessions import track_connection
 from actorjobs._model.transaction import SYNC_DRIVER, Driver, Transaction, get_driver
 from actorjobs._store.commit_hooks import listen_to_sessions
 from actorjobs._store.context import Repository, StoreContext
@@ -151,6 +152,7 @@ class UserTransactions:
             # SQLAlchemy begins implicitly, but the SQLite dialect's statements go
             # straight to the driver.
             connection.begin()
+        track_connection(connection)  # Those statements emit no events either.
         driver_error: type[Exception] = connection.dialect.loaded_dbapi.Error
         try:
             if fast_path is not None and connection.engine in self._verified_engines:

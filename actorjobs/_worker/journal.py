@@ -87,6 +87,7 @@ class StoredJournal:
 
     is_isolated = False
     """A handler in a child process has its own backend, which delegates to this one."""
+    is_in_memory = False
 
     journal: Journal
     """The journal that this backend serves, which is set before the handler starts."""

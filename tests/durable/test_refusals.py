@@ -131,7 +131,7 @@ async def snooze_between_steps(ctx: aj.DurableContext, is_fixed: bool) -> None:
         raise aj.Snooze(60)
 
 
-@mistake("commit the transaction, and release its connection, inside one step", fixed="debit credit")
+@mistake("commit the transaction inside one step", fixed="debit credit")
 async def transaction_across_steps(ctx: aj.DurableContext, is_fixed: bool) -> None:
     async def transfer() -> None:
         async with current_runtime().store.engine.begin() as tx:

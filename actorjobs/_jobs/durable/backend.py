@@ -32,6 +32,8 @@ class JournalBackend(Protocol):
 
     is_isolated: bool = False
     """Whether the handler runs in a child process."""
+    is_in_memory: bool = False
+    """Whether this is a test double, which may run inside a fixture's transaction."""
 
     def start(self) -> None:
         """Handle the start of the handler."""
@@ -75,7 +77,7 @@ class JournalBackend(Protocol):
         ...
 
     def replace_actor(self) -> None:
-        """Replace the attempt's actor afterward, because a step was canceled."""
+        """Replace the attempt's actor afterward, because a step was canceled or left a transaction open."""
         return
 
     def interrupt(self, reason: CancelReason) -> None:

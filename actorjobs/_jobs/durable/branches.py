@@ -34,7 +34,7 @@ TIMEOUT_ADVICE = (
 )
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class Branch:
     """One sequence of operations: the handler itself, or an argument of `ctx.gather`."""
 
@@ -58,8 +58,6 @@ class Branch:
     parent: Branch | None = None
     forks: int = 0
     children: int = 0
-    connections: list[Any] = field(default_factory=list[Any])
-    """The SQLAlchemy connections that were checked out since the last operation."""
 
     @property
     def is_abandoned(self) -> bool:

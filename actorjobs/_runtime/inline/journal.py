@@ -20,6 +20,8 @@ from actorjobs.errors import ContextMissing
 class MemoryJournal(JournalBackend):
     """A `JournalBackend` that skips time instead of suspending the run."""
 
+    is_in_memory = True
+
     def __init__(
         self, find_finished: Callable[[str], Awaitable[Run | None]], messages: Mapping[str, Sequence[Any]] = {}
     ) -> None:

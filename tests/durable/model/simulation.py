@@ -350,6 +350,7 @@ class _Attempt:
     """One attempt of the run, and its `JournalBackend`."""
 
     is_isolated = False
+    is_in_memory = True
 
     def __init__(self, simulation: Simulation, number: int) -> None:
         self.simulation = simulation
