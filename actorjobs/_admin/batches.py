@@ -162,9 +162,8 @@ class Batches:
                     f"but this code has version {job.version}. Deploy the newer release, or cancel the run."
                 )
             if has_same_arguments(job, earlier, callback):
-                return callback.model_copy(
-                    update=earlier.model_dump(include={"version", "payload", "unset_fields", "unique"})
-                )
+                declared = earlier.model_dump(include={"version", "payload", "unset_fields", "unique"})
+                return callback.model_copy(update=declared)
         return callback
 
     async def _open(

@@ -185,3 +185,9 @@ def test_header_is_converted_or_rejected(reader: str, accepted: list[tuple[Any, 
         with pytest.raises(aj.InvalidOption, match="Expected the name header") as caught:
             read(value)
         assert "soon" not in str(caught.value)
+
+
+def test_headers_that_would_overflow_a_frame_are_rejected() -> None:
+    assert publish(meta={"note": "x" * 90_000})
+    with pytest.raises(aj.InvalidOption, match="headers to be at most 96,000 bytes"):
+        publish(meta={"note": "x" * 90_000}, baggage="k=" + "x" * 8000)

@@ -232,6 +232,18 @@ async def test_upcast_keeps_only_absent_and_unchanged_fields_unset(make_runtime:
         assert await runtime.perform_envelope(old.envelope(OldUpdate(id=1))) == {"id": 1, "is_active": True}
 
 
+@pytest.mark.slow
+async def test_older_release_ignores_a_new_parameter_but_not_the_set_fields(make_runtime: MakeRuntime) -> None:
+    @aj.job("unset:parameters")
+    def newer(changes: list[Update], reason: str, channel: str = "") -> dict[str, Any]:
+        raise NotImplementedError
+
+    async with make_runtime(newer).client():
+        run = await newer.dispatch([RENAME], "import")
+    async with make_runtime(update_user):
+        assert await update_user.handle(run.id).result() == dump(RENAME)
+
+
 async def test_doubles_keep_the_set_fields() -> None:
     with InlineDispatcher():
         runs = [await update.dispatch(RENAME), await aj.chain(source.step(), update_user.step([RENAME])).dispatch()]

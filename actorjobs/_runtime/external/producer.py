@@ -61,6 +61,8 @@ class Producer(DispatchMixin, Dispatcher):
     A dispatch raises `UnknownQueue` if the queue does not exist in RabbitMQ, and
     `BrokerUnavailable` if RabbitMQ does not confirm the message. Anything that needs
     the database raises `StoreRequired`, including `tx=`, `after=`, chains, and results.
+    A dispatch raises `InvalidOption` if the message's headers would exceed 96,000 bytes.
+    If the payload has unset fields, the headers include up to one bit per field.
 
     Example:
         ```python
