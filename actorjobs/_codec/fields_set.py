@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import is_dataclass
-from typing import Any
+from typing import Any, cast
 
 import orjson
 from pydantic import BaseModel, RootModel
@@ -41,7 +41,8 @@ def _walk_models(value: Any, written: Any, path: Path) -> Iterator[tuple[Path, B
     elif written.__class__ is dict:
         if BaseModel in kind.__mro__:
             yield path, value, written
-            children = (vars(value) | (value.model_extra or {})).items()
+            model = cast("BaseModel", value)
+            children = (model.__dict__ | (model.model_extra or {})).items()
         else:
             children = _pair_members(value, written)
     for key, child in children:
@@ -66,7 +67,7 @@ def _pair_items(value: Any, written: list[Any]) -> Iterable[tuple[int, Any]]:
     """Return the items of a collection, by their indexes in `written`."""
     kind: Any = value.__class__
     if issubclass(kind, list | tuple | deque):
-        return enumerate(value) if len(value) == len(written) else ()
+        return enumerate(cast("Iterable[Any]", value)) if len(value) == len(written) else ()
     if not issubclass(kind, set | frozenset) or not any(item.__class__ in (dict, list) for item in written):
         return ()
     # A set has no order, so its items are matched by their JSON.
