@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator
 from typing import Any
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import actorjobs as aj
@@ -43,6 +43,16 @@ async def record(changes: Update) -> None:
 @aj.job("unset:latest", unique=aj.Unique(["id"], while_="queued", on_conflict="replace"))
 async def update_latest(changes: Update) -> dict[str, Any]:
     return dump(changes)
+
+
+class Profile(BaseModel):
+    id: int
+    full_name: str = Field("anonymous", alias="fullName")
+
+
+@aj.job("unset:aliases")
+async def rename(profile: Profile) -> dict[str, Any]:
+    return profile.model_dump(exclude_unset=True)
 
 
 @aj.job("unset:source")
@@ -255,3 +265,17 @@ async def test_doubles_keep_the_set_fields() -> None:
     with RecordingDispatcher() as recorded:
         await update.dispatch(RENAME)
     assert recorded.assert_dispatched(update, RENAME).envelope.unset_fields == update.envelope(RENAME).unset_fields
+
+
+@pytest.mark.slow
+async def test_edit_of_a_stored_payload_keeps_aliased_fields(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(rename) as runtime:
+        run = await (await rename.dispatch(Profile(id=1, fullName="Ann"))).run()
+        for payload in ({**run.payload, "id": 2}, {"id": 2, "fullName": "Ann"}):
+            replay = await runtime.runs.replay(run.id, payload=payload)
+            assert await replay.result() == {"id": 2, "full_name": "Ann"}
+
+
+async def test_hand_built_envelope_cannot_lose_unset_fields() -> None:
+    with pytest.raises(aj.PayloadInvalid, match=r"job\.envelope\(payload\)"):
+        await RecordingDispatcher().dispatch(aj.Envelope(job=update.name, queue="default", payload=RENAME))
