@@ -376,8 +376,8 @@ class Bulk:
         if not allowed:
             return
         if plan.dry_run:
-            included = {} if plan.list_included is None else await plan.list_included(allowed)
-            tally.matched += len(included.keys() - tally.out_of_turn)
+            included: Collection[str] = () if plan.list_included is None else await plan.list_included(allowed)
+            tally.matched += len(set(included) - tally.out_of_turn)
             tally.out_of_turn.update(included)
             return
         results = dict.fromkeys(allowed, False) | dict(await apply(allowed))

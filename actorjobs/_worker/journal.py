@@ -44,7 +44,7 @@ class JournalWriter:
         self.resolver = resolver
         self._writer = writer
         journal = store.journal
-        self.saves = self._new_persistent_group("steps", journal.save)
+        self.saves: GroupCommit[tuple[Fence, Entry], bool] = self._new_persistent_group("steps", journal.save)
         self.waits = self._new_persistent_group("waits", journal.wait)
         self.loads: GroupCommit[Fence, Snapshot] = self._new_persistent_group("journal loads", journal.load)
         self.reloads = self._new_persistent_group("step reloads", journal.reload)

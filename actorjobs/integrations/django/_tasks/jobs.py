@@ -155,7 +155,7 @@ class _TaskPayload(ParametersPayload):
         super().__init__([path, args, field("kwargs", annotation=dict[str, Any], default={})])
         self._task = task
 
-    def encode(self, value: object, *, edited: UnsetFields | None = None) -> EncodedPayload:
+    def encode(self, value: object, *, edited: UnsetFields | None = None, by_name: bool = False) -> EncodedPayload:
         """Validate a raw JSON object, and return it as `enqueue()` would store it."""
         payload = super().encode(value).value
         return super().encode(payload | normalize_arguments(self._task, payload["args"], payload["kwargs"]))
