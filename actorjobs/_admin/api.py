@@ -29,7 +29,7 @@ class AdminApi:
         self.runs = Runs(context)
         self.limits = Limits(services, audit)
         self.errors = Errors(services)
-        self.privacy = Privacy(services, audit, results=context.results)
+        self.privacy = Privacy(services, audit, results=context.results, merge_deferred=context.resolver.merge)
         self.schedules = Schedules(context, self.runs)
         self.batches = Batches(context, self.runs)
         self.dispatcher = AuditedDispatcher(services, audit, self.runs)

@@ -12,6 +12,7 @@ relies on two invariants:
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
@@ -64,6 +65,7 @@ from actorjobs._store.schema.bulk import delete_among, lock_rows, update_runs
 from actorjobs._store.schema.columns import Values, among, read_id, unindexed
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, OrderRank, batches, dependencies, runs
 from actorjobs._store.schema.typed_row import TypedRow
+from actorjobs._store.sql.database import LockTimeout
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps
 from actorjobs._store.sql.run_rows import row_to_summary
 from actorjobs._store.sql.run_types import KeyedRun, RunId, RunRow, SummaryRow
@@ -76,6 +78,8 @@ Candidates: TypeAlias = tuple[Collection[str], Collection[str]]
 
 SMALL_TABLE_ROWS = 200
 """The number of dependency rows below which `unblock` reads the whole table."""
+MERGE_LOCK_TIMEOUT = 1.0
+"""The seconds that a merge of all deferred runs waits for a lock. Another merge takes far less."""
 CORRUPT_INPUT_REASON = "corrupt: the payload or the result of a dependency cannot be read"
 
 _TIMING_COLUMNS = (
@@ -224,19 +228,33 @@ class DependencyStore(Repository):
     async def merge(self, run_id: str | None = None) -> AsyncIterator[UnblockResult]:
         """Merge all deferred runs, or those with the unique key of a run, and yield each group's result.
 
-        Unlike `unblock`, this waits for the runs that another process is merging.
+        Unlike `unblock`, this waits for the runs that another process is merging. If it
+        merges all runs, it leaves those that stay locked to the sweep, because an
+        application's open transaction must not hold up unrelated work.
         """
         context = self._context
         if not context.dialect.syntax.locks:
             return
+        for waits in (False, True) if run_id is None else (True,):
+            deferred_ids = await context.database.read(partial(list_deferred, context, run_id=run_id))
+            if not deferred_ids:
+                return
+            for group in batched(deferred_ids, BATCH_SIZE):
+                try:
+                    yield await self._merge_group(list(group), waits=waits, has_timeout=run_id is None)
+                except LockTimeout:
+                    if run_id is not None:
+                        raise
 
-        def merge_group(connection: Connection, run_ids: Sequence[str]) -> UnblockResult:
-            context.fetch_by_id(connection, RunId, run_ids, lock=True)
-            return _advance_runs(context, connection, list(run_ids))
-
-        deferred_ids = await context.database.read(partial(list_deferred, context, run_id=run_id))
-        for group in batched(deferred_ids, BATCH_SIZE):
-            yield await context.database.write(partial(merge_group, run_ids=group))
+    @writes
+    def _merge_group(
+        self, connection: Connection, run_ids: list[str], *, waits: bool, has_timeout: bool
+    ) -> UnblockResult:
+        context = self._context
+        with context.dialect.lock_timeout_scope(connection, MERGE_LOCK_TIMEOUT) if has_timeout else nullcontext():
+            if waits:
+                context.fetch_by_id(connection, RunId, run_ids, lock=True)
+            return _advance_runs(context, connection, run_ids)
 
     def _wake_missed(self, connection: Connection) -> UnblockResult:
         resumed, check_again = signal_waits(self._context, connection)
