@@ -100,7 +100,9 @@ class MessageSender:
         key = None if outgoing.key is None else check_text(outgoing.key, "key", 255)
         expires_in = seconds(outgoing.expires_in, "expires_in", positive=True)
         recipient = outgoing.run if isinstance(outgoing.run, RunKey) else str(outgoing.run)
-        definition = await self._authorize(recipient, run, merge=merge)
+        if run is None and not isinstance(recipient, RunKey):
+            run = await self._resolve(recipient, merge=merge)
+        definition = await self._authorize(recipient, run)
         if definition is not None and not definition.is_durable:
             raise InvalidOption(
                 f"Job {definition.name} cannot receive messages. Annotate its context as ctx: aj.DurableContext."
@@ -117,7 +119,7 @@ class MessageSender:
             key = str(EffectKey.parse(key).without_checkpoint())  # Only dispatches need the checkpoint.
         return Message(
             id=new_id(),
-            recipient=recipient,
+            recipient=recipient if run is None else run.id,
             name=name,
             value=text,
             hidden_fields=encode_names(codec.hidden_fields),
@@ -126,7 +128,7 @@ class MessageSender:
             expires_in=expires_in,
         )
 
-    async def _authorize(self, recipient: str | RunKey, run: Run | None, *, merge: bool) -> Definition | None:
+    async def _authorize(self, recipient: str | RunKey, run: Run | None) -> Definition | None:
         """Return the recipient's job if it is known, after applying the policy."""
         guard = self._guard
         if isinstance(recipient, RunKey):
@@ -136,7 +138,7 @@ class MessageSender:
                 await guard.require_on("send", recipient)
                 return definition
             recipient = run_id
-        run = run or await self._resolve(recipient, merge=merge)
+        run = run or await self._resolve(recipient, merge=False)
         await guard.require_on("read", run)
         await guard.require_on("send", run)
         return self._jobs.get(run.job)

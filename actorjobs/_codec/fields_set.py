@@ -77,5 +77,8 @@ def _pair_items(value: Any, written: list[Any]) -> Iterable[tuple[int, Any]]:
 
 
 def _dump(item: object) -> bytes:
-    written = to_jsonable_python(item, by_alias=False, round_trip=True, serialize_unknown=True)
-    return orjson.dumps(sort_sets(item, written), option=orjson.OPT_SORT_KEYS)
+    try:
+        written = to_jsonable_python(item, by_alias=False, round_trip=True, serialize_unknown=True)
+        return orjson.dumps(sort_sets(item, written), option=orjson.OPT_SORT_KEYS)
+    except (TypeError, ValueError):  # Only the payload's schema can serialize the item. A model has its own.
+        return b""

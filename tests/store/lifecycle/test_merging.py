@@ -131,3 +131,10 @@ async def test_run_acquires_the_key_of_a_holder_that_has_finished(store: Store, 
     await merge(store)
     assert not (await store.runs.get(deferred)).is_blocked
     assert await fetch(store, select(aliases)) == []
+
+
+async def test_run_with_a_corrupt_timing_is_canceled(store: Store, defer: Defer) -> None:
+    deferred = await defer(QUEUED)
+    await write_row(store, deferred, uniqueness_config='{"while_": "queued", "timing": {}}')
+    await merge(store)
+    assert (await store.runs.get(deferred)).state is RunState.CANCELED

@@ -109,3 +109,13 @@ def test_model_in_raw_data_keeps_its_set_fields() -> None:
 
 def test_type_without_defaults_is_not_inspected() -> None:
     assert not ModelPayload(create_model("Plain", id=(int, ...))).codec.has_model_defaults
+
+
+def test_set_of_items_that_only_the_schema_can_serialize() -> None:
+    class Blobs(BaseModel):
+        model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+        items: set[tuple[int, bytes]]
+        note: str = ""
+
+    encoded = ModelPayload(Blobs).encode(Blobs(items={(1, b"\xff")}))
+    assert encoded.unset_fields.read_names(encoded.value) == {(): {"note"}}
