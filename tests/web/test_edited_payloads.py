@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator
+from html.parser import HTMLParser
 from typing import Any
 
 import pytest
+from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs._codec import encode
 from actorjobs._jobs.declare.discovery import get_definition
-from tests.web.conftest import Order, Shop, order
+from actorjobs.web import Dashboard, User
+from tests.web.conftest import SECRET, Order, Shop, make_browser, order
 
 pytestmark = pytest.mark.slow
 
@@ -54,3 +58,119 @@ async def test_api_keeps_absent_and_unchanged_fields_unset(shop: Shop) -> None:
     edited = (await shop.runtime.runs.wait(run_id, 60)).payload | {"email": "ann@example.org"}
     replay = await shop.browser.post(f"{runs}/{run_id}/replay", json={"payload": edited})
     assert await read_set_fields(shop, replay.json()["id"]) == {"id", "day", "email"}
+
+
+class Update(BaseModel):
+    id: int
+    email: str | None = None
+    role: str | None = "user"
+    active: bool = True
+    credential: str = ""
+
+
+def rename_fields(payload: dict[str, Any], version: int) -> dict[str, Any]:
+    return {"id": payload["id"], "email": payload["mail"], "credential": payload["password"]}
+
+
+@aj.job("users:update", version=2, upcast=rename_fields)
+async def update(changes: Update) -> dict[str, Any]:
+    return changes.model_dump(exclude_unset=True)
+
+
+@aj.job("users:greet")
+async def greet(name: str, greeting: str = "Hello", times: int = 2) -> str:
+    return f"{greeting} {name} {times}"
+
+
+class FormReader(HTMLParser):
+    """A parser of the payload inputs that a browser would submit."""
+
+    def __init__(self, page: str) -> None:
+        super().__init__()
+        self.inputs: dict[str, str] = {}
+        self._name = ""
+        self._is_in_value = False
+        self.feed(page)
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        attributes = dict(attrs)
+        if tag != "option":
+            self._name = attributes.get("name") or ""
+        if self._name.startswith("field."):
+            self.inputs.setdefault(self._name, attributes.get("value") or "")
+            self._is_in_value = tag == "textarea" or "selected" in attributes
+
+    def handle_data(self, data: str) -> None:
+        if self._is_in_value:
+            self.inputs[self._name] += data
+
+    def handle_endtag(self, tag: str) -> None:
+        self._is_in_value = False
+
+
+@pytest.fixture
+async def users(runs_url: str) -> AsyncGenerator[Shop]:
+    async with aj.Runtime(store=runs_url, jobs=[update, greet]) as runtime:
+        yield Shop(runtime, make_browser(Dashboard(runtime, authorize=lambda _: User(name="ann"))))
+
+
+async def fill_in(users: Shop, path: str, **changes: str) -> Any:
+    """Submit a page's form with some inputs changed, and return the new run's result."""
+    inputs = FormReader((await users.browser.get(path)).text).inputs
+    form = {name: changes.get(name.rpartition(".")[2], text) for name, text in inputs.items()}
+    response = await users.browser.post(path, data=form)
+    return (await users.runtime.runs.wait(response.headers["location"].rpartition("/")[2], 60)).result
+
+
+async def finish_old_run(users: Shop, **payload: Any) -> str:
+    run = await users.runtime.dispatch(aj.Envelope(job="users:update", queue="default", version=1, payload=payload))
+    return (await users.runtime.runs.wait(run.id, 60)).id
+
+
+async def test_dispatch_form_leaves_untouched_defaults_unset(users: Shop) -> None:
+    assert await fill_in(users, "/jobs/users:update", id="1") == {"id": 1}
+    changed = await fill_in(users, "/jobs/users:update", id="1", role="", active="false")
+    assert changed == {"id": 1, "role": None, "active": False}
+
+
+async def test_dispatch_form_applies_parameter_defaults(users: Shop) -> None:
+    assert await fill_in(users, "/jobs/users:greet", name="Ann") == "Hello Ann 2"
+
+
+@pytest.mark.parametrize(
+    ("fields", "changes", "expected"),
+    [
+        ({"email": "ann@example.org"}, {"email": ""}, {"email": None}),
+        ({}, {"role": ""}, {"role": None}),
+        ({"email": None}, {}, {"email": None}),
+        ({"email": ""}, {}, {"email": ""}),
+    ],
+)
+async def test_only_clearing_a_nullable_field_sets_it_to_null(
+    users: Shop, fields: dict[str, Any], changes: dict[str, str], expected: dict[str, Any]
+) -> None:
+    run = await update.dispatch(Update(id=1, **fields))
+    await run.result(60)
+    assert await fill_in(users, f"/runs/{run.id}/edit", **changes) == {"id": 1, **expected}
+
+
+async def test_form_upcasts_an_older_payload_without_showing_its_secrets(users: Shop) -> None:
+    path = f"/runs/{await finish_old_run(users, id=1, mail='ann@example.org', password=SECRET)}/edit"
+    assert SECRET not in (await users.browser.get(path)).text
+    assert await fill_in(users, path) == {"id": 1, "email": "ann@example.org", "credential": SECRET}
+
+
+async def test_form_warns_if_the_upcast_fails(users: Shop, runs_url: str) -> None:
+    async with aj.Runtime(store=runs_url).client() as sender:
+        run = await sender.dispatch(aj.Envelope(job="users:update", queue="default", version=1, payload={"id": 1}))
+    await users.runtime.runs.wait(run.id, 60)
+    path = f"/runs/{run.id}/edit"
+    assert "Upcasting the payload from version 1 raised KeyError." in (await users.browser.get(path)).text
+    assert await fill_in(users, path, email="ann@example.org") == {"id": 1, "email": "ann@example.org"}
+
+
+async def test_api_restores_a_secret_that_the_upcast_renames(users: Shop) -> None:
+    path = f"/api/v1/runs/{await finish_old_run(users, id=1, mail=None, password=SECRET)}"
+    placeholder = (await users.browser.get(path)).json()["payload"]["password"]
+    replay = await users.browser.post(f"{path}/replay", json={"payload": {"id": 2, "credential": placeholder}})
+    assert (await users.runtime.runs.wait(replay.json()["id"], 60)).result == {"id": 2, "credential": SECRET}

@@ -29,10 +29,11 @@ from actorjobs.web._api.openapi import Body, Endpoint, build_document
 from actorjobs.web._auth.permissions import require
 from actorjobs.web._data import describe_missing_run
 from actorjobs.web._http import MAX_BODY_BYTES, parse_int, read_body
+from actorjobs.web._pages.drafts import load_draft, replay_edited
 from actorjobs.web._pages.errors import load_error_groups
 from actorjobs.web._pages.limits import set_limit
 from actorjobs.web._pages.queues import require_queue
-from actorjobs.web._pages.runs import replay_edited, search_runs
+from actorjobs.web._pages.runs import search_runs
 from actorjobs.web._pages.schedules import require_schedule
 from actorjobs.web._request import RequestContext
 from actorjobs.web._search import explain_unknown_filters
@@ -308,7 +309,7 @@ async def replay_run(ctx: RequestContext) -> Any:
         new_id = (await ctx.runtime.runs.replay(run.id, reason=body.reason)).id
     else:
         actions.require_edit_permission(ctx)
-        new_id = await replay_edited(ctx, run, lambda: body.payload, body.reason)
+        new_id = await replay_edited(ctx, await load_draft(ctx, run), lambda: body.payload, body.reason)
     return {"id": new_id, "existing": False}
 
 

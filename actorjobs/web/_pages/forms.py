@@ -101,22 +101,31 @@ def parse_payload(form: Mapping[str, Sequence[str]]) -> Any:
     return payload
 
 
-def parse_edit(form: Mapping[str, Sequence[str]], schema: Mapping[str, Any], original: Any) -> Any:
-    """Parse the editor's form, in which an untouched input neither adds nor removes a field.
+def parse_edit(form: Mapping[str, Sequence[str]], schema: Mapping[str, Any], shown: Any) -> Any:
+    """Parse a form that `build_fields` filled from the payload `shown`, which may be `None`.
 
-    The form shows `null` as a blank input, and an absent field with its default.
+    An untouched input neither adds nor removes a field. Clearing the input of a nullable
+    field sets it to `null`.
 
     Raises:
         PayloadInvalid: A JSON input does not contain valid JSON.
     """
     edited = parse_payload(form)
-    if RAW_PAYLOAD_FIELD in form or not isinstance(original, dict):
+    if RAW_PAYLOAD_FIELD in form:
         return edited
-    for name, subschema in schema.get("properties", {}).items():
-        if name not in original and "default" in subschema and edited.get(name) == subschema["default"]:
+    values = cast("Mapping[str, Any]", shown if isinstance(shown, Mapping) else {})
+    for field in build_fields(schema, values, None):
+        if field.name not in form:
+            continue
+        name = field.label
+        text = form[field.name][0].replace("\r\n", "\n")
+        is_untouched = text == field.value.replace("\r\n", "\n")
+        if is_untouched and name in values:
+            edited.setdefault(name, values[name])
+        elif is_untouched and not field.is_required:
             edited.pop(name, None)
-        elif name in original and original[name] is None:
-            edited.setdefault(name, None)
+        elif not text.strip() and _is_nullable(schema["properties"][name], schema.get("$defs", {})):
+            edited[name] = None
     return edited
 
 
@@ -137,11 +146,25 @@ def _parse_json_field(name: str, text: str) -> Any:
         raise PayloadInvalid(f"{name}: {error}") from None
 
 
+def _resolve(schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> Mapping[str, Any]:
+    resolved: Mapping[str, Any] = definitions.get(str(schema.get("$ref", "")).rpartition("/")[2], schema)
+    return resolved
+
+
+def _is_nullable(schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> bool:
+    schema = _resolve(schema, definitions)
+    if variants := schema.get("anyOf") or schema.get("oneOf"):
+        return any(_is_nullable(variant, definitions) for variant in variants)
+    if "enum" in schema:
+        return None in schema["enum"]
+    return schema.get("type") in ("null", None)  # The schema of `Any` has no type.
+
+
 def _choose_input(schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> tuple[str, str, Sequence[str]]:
     """Return the input type, the encoding and the options for a property."""
-    schema = definitions.get(str(schema.get("$ref", "")).rpartition("/")[2], schema)
+    schema = _resolve(schema, definitions)
     variants = [variant for variant in schema.get("anyOf", ()) if variant.get("type") != "null"]
-    if len(variants) == 1:  # The property is nullable, so a blank input omits it.
+    if len(variants) == 1:  # The property is nullable, so a blank input is not an empty string.
         kind, encoding, options = _choose_input(variants[0], definitions)
         return kind, "maybe" if encoding == "text" else encoding, options
     if "enum" in schema:

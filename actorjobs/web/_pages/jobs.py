@@ -14,7 +14,7 @@ from actorjobs._store.schema.tables import DURATION_BUCKETS
 from actorjobs._store.search.statistics import quantile
 from actorjobs.errors import PayloadInvalid
 from actorjobs.web._auth.permissions import require
-from actorjobs.web._pages.forms import build_fields, decode_payload, parse_payload, payload_schema
+from actorjobs.web._pages.forms import build_fields, decode_payload, parse_edit, payload_schema
 from actorjobs.web._request import RequestContext
 
 
@@ -60,16 +60,17 @@ def success_rate(succeeded: int, failed: int) -> float | None:
 async def show_job(ctx: RequestContext) -> Response:
     """Render a job with its dispatch form, or dispatch the submitted payload."""
     definition = get_definitions(ctx.runtime)[ctx.request.path_params["name"]]
+    schema = payload_schema(definition)
     form = await ctx.form() if ctx.request.method == "POST" else None
     error_message = None
     if form is not None:
         require(ctx.user, "dispatch")
         try:
-            envelope = ctx.runtime.envelope(definition.name, decode_payload(definition, parse_payload(form)))
+            payload = decode_payload(definition, parse_edit(form, schema, None))
+            envelope = ctx.runtime.envelope(definition.name, payload)
             [run] = await get_admin(ctx.runtime).dispatcher.dispatch(ctx.runtime, [envelope])
             return ctx.render.redirect(f"/runs/{run.id}")
         except PayloadInvalid as error:
             error_message = str(error)
-    schema = payload_schema(definition)
     fields = build_fields(schema, None, form)
     return await ctx.render.page("job.html", job=definition, schema=schema, fields=fields, error_message=error_message)

@@ -1,0 +1,73 @@
+"""Prepare a run's payload for editing, and replay the run with the edited payload."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from actorjobs import _codec as codec
+from actorjobs._codec.redaction import Redactor
+from actorjobs._jobs.versions.payloads import needs_upcast
+from actorjobs._model.run import RAW_VERSION, Run
+from actorjobs._runtime.runtime import get_admin, get_definitions
+from actorjobs.errors import PayloadInvalid
+from actorjobs.web._pages.forms import decode_payload
+from actorjobs.web._render.redaction import restore_secrets
+from actorjobs.web._request import RequestContext
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Draft:
+    """The starting point of an edit.
+
+    Attributes:
+        payload: The run's payload, upcast to the job's current version if possible.
+        redacted: The same payload without its secrets.
+        warning: The reason why the payload still has another version, or `None`.
+    """
+
+    run: Run
+    payload: Any
+    redacted: Any
+    redactor: Redactor
+    warning: str | None
+
+
+async def load_draft(ctx: RequestContext, run: Run) -> Draft:
+    """Upcast and redact a run's payload, for a user who has the permission to edit it."""
+    warning = None
+    try:
+        payload = await _upcast(ctx, run)
+    except PayloadInvalid as error:  # An edit is the way to recover such a run.
+        payload = run.payload
+        warning = f"{error} The form shows the stored values and omits unknown fields, so check every field."
+    # The stored payload is searched too, because the upcast may move a secret to an unmarked field.
+    redactor = (await ctx.redactor.refresh()).for_job(run.job, run.payload, payload, run.result, run.constructor_args)
+    redacted = await asyncio.to_thread(redactor.content, payload)
+    warning = warning and redactor.text(warning)
+    return Draft(run=run, payload=payload, redacted=redacted, redactor=redactor, warning=warning)
+
+
+async def _upcast(ctx: RequestContext, run: Run) -> Any:
+    definition = get_definitions(ctx.runtime)[run.job]
+    if run.version in (RAW_VERSION, definition.version):
+        return run.payload
+    if needs_upcast(definition, run.version) and await ctx.data.has_merged_result(run):
+        raise PayloadInvalid("This chain link cannot be upcast, because its input may come from a newer release.")
+    return codec.decode(definition.upcast_json(codec.encode(run.payload), run.version))
+
+
+async def replay_edited(ctx: RequestContext, draft: Draft, read_payload: Callable[[], Any], reason: str | None) -> str:
+    """Replay a run with an edited payload, and return the ID of the new run."""
+    run = draft.run
+    definition = get_definitions(ctx.runtime)[run.job]
+
+    def decode() -> Any:
+        return decode_payload(definition, restore_secrets(read_payload(), draft.redacted, draft.payload))
+
+    try:
+        return await get_admin(ctx.runtime).dispatcher.replay_edited(run, decode, reason)
+    except PayloadInvalid as error:
+        raise type(error)(draft.redactor.text(str(error))) from None
