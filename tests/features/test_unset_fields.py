@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
-from typing import Any
+from typing import Any, cast
 
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, Json
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import actorjobs as aj
+from actorjobs._jobs.payloads import ModelPayload
 from actorjobs.testing import InlineDispatcher, RecordingDispatcher
 from actorjobs.types import DispatchNext
 from tests.conftest import MakeRuntime
@@ -279,3 +280,24 @@ async def test_edit_of_a_stored_payload_keeps_aliased_fields(make_runtime: MakeR
 async def test_hand_built_envelope_cannot_lose_unset_fields() -> None:
     with pytest.raises(aj.PayloadInvalid, match=r"job\.envelope\(payload\)"):
         await RecordingDispatcher().dispatch(aj.Envelope(job=update.name, queue="default", payload=RENAME))
+
+
+def test_model_in_a_json_field_arrives_with_every_field_set() -> None:
+    class Inner(BaseModel):
+        name: str | None = None
+
+    class Outer(BaseModel):
+        inner: Json[Inner]
+
+    schema = ModelPayload(Outer)
+    encoded = schema.encode({"inner": "{}"})
+    assert encoded.unset_fields is None
+    assert schema.codec.decode(encoded.text).inner.model_fields_set == {"name"}
+
+
+def test_invalid_default_is_rejected_even_if_it_is_unset() -> None:
+    class Patch(BaseModel):
+        name: str = cast("str", None)
+
+    with pytest.raises(aj.errors.PayloadInvalid, match="name: Input should be a valid string"):
+        ModelPayload(Patch).encode(Patch())
