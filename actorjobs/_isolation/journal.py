@@ -113,8 +113,8 @@ class PipeJournal(JournalBackend):
         self._requests.send("journal", action="watch", id=watch_id, seconds=seconds, **_encode_expiry(expire()))
         return lambda: self._requests.send("journal", action="unwatch", id=watch_id)
 
-    def replace_actor(self) -> None:
-        self._requests.send("journal", action="replace_actor")
+    def replace_actor(self, *, force: bool) -> None:
+        self._requests.send("journal", action="replace_actor", force=force)
 
     def interrupt(self, reason: CancelReason) -> None:
         self.journal.ctx.cancel_reason = reason
@@ -181,7 +181,7 @@ class JournalServer:
                 self._watches[request["id"]] = backend.watch(request["seconds"], lambda: expiry)
                 return None
             case "replace_actor":
-                return backend.replace_actor()
+                return backend.replace_actor(force=request["force"])
             case "unwatch":
                 return self._watches.pop(request["id"])()
             case _:

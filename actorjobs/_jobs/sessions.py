@@ -3,8 +3,8 @@
 A checkpoint commits on its own connection. It is checked against the injected sessions
 and connections, and those that the caller or a finished task of its handler has used.
 
-A step is checked against the transactions that it has used, even for a read. A later
-transaction on the same connection may belong to another run, and does not count.
+A step is checked against the transactions that it has begun or used, even for a read. A
+later transaction on the same connection may belong to another run, and does not count.
 
 In both cases, a task that is still running may commit its own transaction. Bare database
 drivers are not detected. All references are weak, so no connection is kept alive.
@@ -16,7 +16,7 @@ import asyncio
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import cache, partial
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet, ref
@@ -46,6 +46,10 @@ _autocommitted = WeakSet[Any]()
 """The transactions of sessions whose connection commits each statement."""
 _uses = WeakKeyDictionary[Any, WeakKeyDictionary[Any, set[_TaskReference | None]]]()
 """The tasks that have used each transaction, by handler, branch, or try. A thread is `None`."""
+_begun = WeakKeyDictionary[Any, WeakKeyDictionary[Any, _TaskReference | None]]()
+"""The task that has begun a transaction on each connection, by branch or try."""
+_begin_scopes = WeakKeyDictionary[Any, ref[Any]]()
+"""The branch or try that has begun each connection's latest transaction, if any."""
 
 
 class UncommittedWrites(InvalidOption, Fail):
@@ -62,7 +66,7 @@ def require_commit() -> None:
 
 
 def has_open_transaction(scope: object, *, ignore_joined: bool) -> bool:
-    """Return `True` if a step or branch has used a transaction that is still open.
+    """Return `True` if a step or branch has begun or used a transaction that is still open.
 
     Args:
         scope: The step's try, or the branch.
@@ -70,7 +74,7 @@ def has_open_transaction(scope: object, *, ignore_joined: bool) -> bool:
             joined it. The session's own transaction still counts.
     """
     caller = _find_task()
-    for owner, tasks in _find_open(scope):
+    for owner, tasks in [*_find_open(scope), *_find_begun(scope)]:
         if ignore_joined and owner in _owners and _owners[owner]() is not owner:
             continue
         if owner.get_transaction() in _autocommitted and not _has_changes(owner):
@@ -96,6 +100,19 @@ def _find_open(scope: object) -> Iterator[tuple[Any, set[_TaskReference | None]]
             owner = transaction.session if hasattr(transaction, "session") else transaction.connection
             if owner.get_transaction() is transaction:
                 yield owner, _uses[scope][transaction].copy()
+
+
+def _find_begun(scope: object) -> Iterator[tuple[Any, set[_TaskReference | None]]]:
+    """Yield the connection of each open transaction that a scope has begun, with its task."""
+    if scope not in _begun:
+        return
+    from sqlalchemy.exc import InvalidRequestError
+
+    for reference in _begun[scope].keyrefs():
+        if (connection := reference()) is not None and _begin_scopes.get(connection) == ref(scope):
+            with suppress(InvalidRequestError):  # The connection is invalidated, or another thread has closed it.
+                if _can_roll_back(connection):
+                    yield connection, {_begun[scope][connection]}
 
 
 def _find_scope() -> object:
@@ -157,6 +174,15 @@ def track_sessions() -> None:
         _listen_once("sqlalchemy.orm:Session", _on_connection, "after_begin")
 
 
+def track_begins() -> None:
+    """Start tracking where transactions begin, because a step can write without emitting an event.
+
+    This makes every engine dispatch all connection events, so only durable handlers call it.
+    """
+    if "sqlalchemy" in sys.modules:
+        _listen_once("sqlalchemy:Engine", _on_begin, "begin")
+
+
 @cache
 def _listen_once(target: str, callback: Callable[..., None], *names: str) -> None:
     """Register a listener for events of the SQLAlchemy class at `module:name`."""
@@ -170,6 +196,17 @@ def track_connection(connection: Any) -> None:
     """Record that a step or branch is using a connection's transaction."""
     if effect_scope.get() is not None and _can_roll_back(connection):
         _record_use(connection)
+
+
+def _on_begin(connection: object) -> None:
+    # The transaction object is not available yet, so the connection stands for it until the next one begins.
+    scope = effect_scope.get()
+    if scope is None:
+        _begin_scopes.pop(connection, None)
+        return
+    task = _find_task()
+    _begun.setdefault(scope, WeakKeyDictionary())[connection] = None if task is None else ref(task)
+    _begin_scopes[connection] = ref(scope)
 
 
 def _on_session_use(session: object, _subject: object) -> None:

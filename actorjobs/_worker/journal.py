@@ -226,9 +226,9 @@ class StoredJournal:
         slot.needs_restart |= slot.actor is not None  # The step may still be using the actor.
         self.journal.gate.end(result, CancelReason.TIMEOUT)
 
-    def replace_actor(self) -> None:
+    def replace_actor(self, *, force: bool) -> None:
         slot = self._attempt.slot
-        slot.needs_restart |= slot.actor is not None and slot.actor.restart_on_cancel
+        slot.needs_restart |= slot.actor is not None and (force or slot.actor.restart_on_cancel)
 
     def skip(self, seconds: float | None) -> bool:
         return False

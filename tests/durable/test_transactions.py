@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from weakref import ref
 
@@ -90,6 +91,31 @@ async def test_def_step_cannot_leave_a_transaction_open(engine: AsyncEngine) -> 
     sync_engine.dispose()
 
 
+async def write_through_driver(db: AsyncConnection) -> None:
+    driver = (await db.get_raw_connection()).driver_connection
+    assert driver is not None
+    await driver.execute(WRITE.text)
+
+
+async def test_step_cannot_leave_a_transaction_without_statements_open(db: AsyncConnection) -> None:
+    async def use() -> None:
+        await db.begin()
+        await write_through_driver(db)
+
+    with pytest.raises(NotDurable, match=LEFT_OPEN):
+        await call_step(use)
+
+
+async def test_transaction_without_statements_cannot_span_a_step(engine: AsyncEngine) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        async with engine.begin() as db:
+            await ctx.step("use", write_through_driver, db)
+
+    job = define(handler, retry=ONCE)
+    with InlineDispatcher(jobs=[job]), pytest.raises(NotDurable, match="open across 'use'"):
+        await job.dispatch()
+
+
 async def test_transaction_of_a_running_task_is_ignored(db: AsyncConnection) -> None:
     has_written = asyncio.Event()
     may_commit = asyncio.Event()
@@ -164,6 +190,65 @@ async def test_next_run_does_not_inherit_a_refused_transaction(
         assert await db.scalar(READ) == 4
 
 
+@pytest.mark.parametrize(
+    ("sequel", "rows", "state"),
+    [
+        ("next step", [2], "succeeded"),
+        pytest.param("next run", [2], "dead_lettered", marks=pytest.mark.slow),
+        pytest.param("retry", [1], "succeeded", marks=pytest.mark.slow),
+        pytest.param("other branch", [1, 2], "succeeded", marks=pytest.mark.slow),
+    ],
+)
+async def test_write_of_a_failed_try_is_never_committed(
+    make_runtime: MakeRuntime, engine: AsyncEngine, sequel: str, rows: list[int], state: str
+) -> None:
+    class Clerk(aj.Actor):
+        restart_on_cancel = False
+
+        async def on_start(self) -> None:
+            self.db = await engine.connect()
+
+        async def on_stop(self) -> None:
+            await self.db.close()
+
+    has_failed = asyncio.Event()
+    lock = asyncio.Lock()
+
+    async def insert(db: AsyncConnection, number: int) -> None:
+        async with lock:
+            await db.execute(text(f"INSERT INTO invoices VALUES ({number})"))
+            if not has_failed.is_set():
+                has_failed.set()
+                raise aj.Fail("Declined.") if sequel.startswith("next") else ConnectionError
+            await db.commit()
+
+    async def handler(ctx: aj.DurableContext, number: int) -> None:
+        db = ctx.actor(Clerk).db
+
+        async def insert_later() -> None:
+            await ctx.step("wait", has_failed.wait)
+            await ctx.step("second", insert, db, 2)
+
+        if sequel == "next step":
+            with suppress(aj.StepFailed):
+                await ctx.step("first", insert, db, number)
+            await ctx.step("second", insert, db, 2)
+        elif sequel == "other branch":
+            await ctx.gather(ctx.step("first", insert, db, number), insert_later())
+        else:
+            await ctx.step("first", insert, db, number)
+
+    job = define(handler, retry=aj.Retry(2, aj.Fixed(0)))
+    async with make_runtime(job, queues={"default": aj.Queue(1, actor=Clerk)}) as runtime:
+        run = await runtime.runs.wait((await job.dispatch(1)).id, TIMEOUT_SECONDS)
+        if sequel == "next run":
+            await (await job.dispatch(2)).result(timeout=TIMEOUT_SECONDS)
+    assert run.state == state
+    assert "NotDurable" not in [error.name for error in run.errors]
+    async with engine.connect() as db:
+        assert sorted(await db.scalars(text("SELECT id FROM invoices"))) == rows
+
+
 @pytest.mark.slow
 async def test_transaction_of_another_run_is_ignored(make_runtime: MakeRuntime, db: AsyncConnection) -> None:
     has_written = asyncio.Event()
@@ -234,8 +319,7 @@ async def test_store_operation_uses_the_callers_transaction(every_url: str, acti
         async with current_runtime().store.engine.connect() as db:
             await ctx.gather(ctx.step("commit", commit, db))
             await ctx.step("commit again", commit, db)
-            async with db.begin():
-                await ctx.step("use", use, db)
+            await ctx.step("use", use, db)
 
     finished = await run_to_completion(every_url, handler, note)
     assert finished.states == {"commit": "done", "commit again": "done"}

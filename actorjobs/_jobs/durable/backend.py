@@ -76,8 +76,8 @@ class JournalBackend(Protocol):
         """
         ...
 
-    def replace_actor(self) -> None:
-        """Replace the attempt's actor afterward, because a step was canceled or left a transaction open."""
+    def replace_actor(self, *, force: bool) -> None:
+        """Replace the attempt's actor afterward. Without `force`, its `restart_on_cancel` decides."""
         return
 
     def interrupt(self, reason: CancelReason) -> None:

@@ -490,7 +490,7 @@ class _Attempt:
     def start(self) -> None:
         """Do nothing, because the code between operations takes no time."""
 
-    def replace_actor(self) -> None:
+    def replace_actor(self, *, force: bool) -> None:
         """Do nothing, because there is no pool."""
 
     async def save_in(self, entry: Entry, tx: object) -> bool:
