@@ -148,10 +148,18 @@ class _Player:
             call = eval(line.code, JOBS | names | self._handles)
         except NameError:  # The variable's dispatch has failed, or was removed by shrinking.
             return
+        if line.target:
+            await self._merge_into(self._handles[line.target].id)
         result = await _capture(call)
         self.answers.append(f"{line}: {self._describe(result)}")
         if isinstance(result, aj.RunHandle):
             self._handles[line.variable] = result
+
+    async def _merge_into(self, run_id: str) -> None:
+        # Allowed ("Until the merge"): an operation on the earlier run's ID doesn't see the dispatch.
+        run = await _capture(self._runtime.runs.get(run_id))
+        if isinstance(run, Run) and not run.is_blocked:
+            await self._runtime._session._resolver.merge(run.id)
 
     def _describe(self, value: object) -> object:
         """Describe a result without its IDs, which are random."""

@@ -42,6 +42,8 @@ class Line(NamedTuple):
 
     code: str
     variable: str = ""
+    target: str = ""
+    """The variable of the run that an operation changes."""
 
     def __str__(self) -> str:
         return f"{self.variable} = await {self.code}" if self.variable else f"await {self.code}"
@@ -208,10 +210,10 @@ class _Writer:
         run = self._pick()
         name = self._random.choice(["cancel", "cancel", "retry", "retry", "replay", "reschedule", "delete"])
         if name == "replay":
-            return Line(f"runs.replay({run}.id)", self._declare(self._jobs[run]))
+            return Line(f"runs.replay({run}.id)", self._declare(self._jobs[run]), target=run)
         if name == "reschedule":
-            return Line(f"runs.reschedule({run}.id, {self._time()})")
-        return Line(f"runs.{name}({run}.id)")
+            return Line(f"runs.reschedule({run}.id, {self._time()})", target=run)
+        return Line(f"runs.{name}({run}.id)", target=run)
 
     def _bulk_operation(self) -> Line:
         criterion = self._random.choice(["everything=True", 'tenant="acme"', f'job="{self._jobs[self._pick()]}"'])
