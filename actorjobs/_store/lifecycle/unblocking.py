@@ -553,7 +553,8 @@ def _start_unique(
     substitute(context, connection, [(rows[run_id], other) for run_id, other in duplicates.items()])
     due = move_messages(context, connection, duplicates)
     replace_with_aliases(context, connection, joined)
-    for holder in context.fetch_by_id(connection, SummaryRow, joined.values()).values():  # It may have been replaced.
+    holder_ids = set(duplicates.values()) - rows.keys()  # A replacement can make an earlier run due.
+    for holder in context.fetch_by_id(connection, SummaryRow, holder_ids).values():
         due.append(NextAttempt(holder.queue, holder.job, holder.id, holder.attempt + 1))
     return UnblockResult(due=due, canceled=canceled, joined=list(joined))
 

@@ -10,8 +10,8 @@ import pytest
 from tests.models.parity.player import play
 from tests.models.parity.programs import Program, format_program, generate, list_reductions
 
-SAMPLE = (9, 12, 13, 22, 33, 46)
-"""Seeds whose programs have exposed lost positions, messages and replacements."""
+SAMPLE = (9, 12, 13, 22, 46, 150)
+"""Seeds whose programs have exposed lost positions, messages, replacements and wake-ups."""
 
 
 def _parse_seeds(text: str) -> range:
