@@ -279,6 +279,6 @@ def _is_autocommit(connection: Any) -> bool:
     if getattr(pooled.dbapi_connection, "autocommit", None) is True:
         return True
     driver = pooled.driver_connection
-    if connection.dialect.name == "sqlite":  # Without an isolation level, the application may send its own BEGIN.
-        return getattr(driver, "isolation_level", "") is None and not driver.in_transaction
+    if getattr(driver, "isolation_level", "") is None and hasattr(driver, "in_transaction"):
+        return not driver.in_transaction  # On SQLite without an isolation level, the application sends its own BEGIN.
     return hasattr(driver, "get_autocommit") and bool(driver.get_autocommit())  # MySQL

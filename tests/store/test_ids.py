@@ -8,7 +8,7 @@ from contextlib import closing
 from typing import Any
 
 import pytest
-from sqlalchemy import select, text, update
+from sqlalchemy import insert, select, text, update
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import StatementError
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -17,13 +17,14 @@ import actorjobs as aj
 from actorjobs._model.run import NIL_ID, After, RunFilter, new_id
 from actorjobs._store.durable.inbox import Message
 from actorjobs._store.schema.columns import HexBytes, id_text
-from actorjobs._store.schema.tables import KEEPS_RESULT, metadata, runs, waits
+from actorjobs._store.schema.tables import KEEPS_RESULT, aliases, metadata, runs, waits
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from actorjobs.errors import RunNotFound
 from tests.store.conformance.features.dependencies import after
 from tests.store.conformance.support import accepted, ending, envelope, take
 from tests.store.databases import Stores, opening, transactions_on
+from tests.store.support import execute
 from tests.support.waiting import TIMEOUT_SECONDS
 
 TRACEPARENT = "01-5c27005c27005c27005c27005c2700ff-e2275c00250a1a22-03"
@@ -194,6 +195,7 @@ async def test_sqlite_has_only_blobs_in_binary_columns(
     [worker] = await runtime.store.workers.list()
     await runtime.store.workers.set_blocking_run(worker.id, new_id())
     await runtime.store.batches.open(new_id(), "inner", parent=await runtime.store.batches.open(new_id(), "outer"))
+    await execute(runtime.store, insert(aliases).values(id=new_id(), run_id=failed.id))  # SQLite defers no runs.
 
     columns = [column for table in metadata.tables.values() for column in table.c if isinstance(column.type, HexBytes)]
     with closing(sqlite3.connect(str(make_url(sqlite_url).database))) as connection:
