@@ -296,7 +296,11 @@ class JobContext(DispatchMixin, Generic[C]):
 
     @property
     def meta(self) -> dict[str, Any]:
-        """A copy of the `meta` option of the dispatch, or an empty dictionary."""
+        """A copy of the `meta` option of the dispatch, or an empty dictionary.
+
+        If the run's message came through a bound exchange, `meta["routing_key"]` is the
+        routing key of that message.
+        """
         return cast("dict[str, Any]", codec.decode(self._meta)) if self._meta else {}
 
     @property

@@ -205,7 +205,7 @@ class Runtime(DispatchMixin, Dispatcher):
 
         Raises:
             InvalidOption: An argument is invalid.
-            DuplicateJob: Two jobs have the same name, or the same routing key on one queue.
+            DuplicateJob: Two jobs have the same name, or conflicting `routing_keys` on one queue.
         """
         self._setting_overrides = {
             "broker_url": parse_url_argument("broker", broker),
@@ -764,7 +764,7 @@ class Runtime(DispatchMixin, Dispatcher):
 
         Raises:
             RegistrationClosed: The actor pools have already started.
-            DuplicateJob: Another job has the same name, or the same routing key and queue.
+            DuplicateJob: Another job has the same name, or conflicting `routing_keys` on the same queue.
             InvalidOption: An argument is not a job, a module, or a module name.
         """
         self._registry.add(jobs)

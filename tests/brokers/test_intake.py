@@ -79,6 +79,32 @@ async def test_only_a_directly_republished_copy_keeps_its_original_route(
     assert [message.routing_key for _, message in worker.recorded] == [routing_key]
 
 
+def route(prefix: str, exchange: object, routing_key: object) -> dict[str, object]:
+    return {f"{prefix}-original-exchange": exchange, f"{prefix}-original-routing-key": routing_key}
+
+
+@pytest.mark.parametrize(
+    ("headers", "routing_key"),
+    [
+        (route("x", "events", "federated"), "federated"),
+        (route("x", "events", ""), ""),
+        (route("x", bytearray(b"events"), bytearray(b"caf\xe9")), r"caf\xe9"),
+        (route("x", "events", "federated") | route("actorjobs", "events", "republished"), "republished"),
+        (route("x", "events", "federated") | route("actorjobs", "", WORK), "federated"),
+        (route("x", "", WORK) | route("actorjobs", "events", "republished"), "republished"),
+        (route("x", "", WORK), None),
+        (route("x", "events", 7), None),
+        (route("x", "aj.v2:shop:delay.out", "0.work"), None),
+        ({"x-death": [{"exchange": "events", "routing-keys": ["expired"]}]}, None),
+    ],
+)
+async def test_forwarded_message_has_its_original_routing_key(
+    headers: dict[str, object], routing_key: str | None, worker: Worker
+) -> None:
+    await worker.receive(job(headers=headers))
+    assert [message.routing_key for _, message in worker.recorded] == [routing_key]
+
+
 # Recording
 
 

@@ -18,7 +18,7 @@ from actorjobs.errors import StoreRequired
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 TRACEPARENT = f"00-{'1' * 32}-{'2' * 16}-01"
 PACKED = "x-amqp-1.0-app-properties"
-RECIPIENTS = {"user.created": "mail:welcome", "order.paid": "mail:receipt"}
+RECIPIENTS: dict[object, str] = {("user.created", None): "mail:welcome", (None, ""): "mail:receipt"}
 
 
 def publish(**fields: Any) -> JobMessage:
@@ -28,6 +28,10 @@ def publish(**fields: Any) -> JobMessage:
 def receive(headers: dict[str, object] | None = None, **fields: Any) -> JobMessage:
     message = JobMessage(type=None, message_id=None, priority=None, headers=headers or {}, body=b"{}", run_id="a")
     return replace(message, **fields)
+
+
+def find_job(message_type: str | None, routing_key: str | None) -> str | None:
+    return RECIPIENTS.get((message_type, routing_key))
 
 
 def test_envelope_becomes_properties_and_public_headers() -> None:
@@ -149,21 +153,20 @@ def test_header_that_would_be_ignored_is_rejected(headers: dict[str, object]) ->
     ("message", "job"),
     [
         (receive({"actorjobs-job": "header"}, type="user.created"), "header"),
-        (receive(type="user.created", routing_key="order.paid"), "mail:welcome"),
-        (receive(type="unknown", routing_key="order.paid"), "mail:receipt"),
-        (receive(routing_key="order.paid"), "mail:receipt"),
+        (receive(type="user.created"), "mail:welcome"),
+        (receive(routing_key=""), "mail:receipt"),
         (receive(type="unknown", routing_key="other"), "unknown"),
         (receive({OPTIONS_HEADER: "{}"}, type="user.created"), "user.created"),
     ],
 )
-def test_job_is_named_by_the_header_then_the_type_then_the_routing_key(message: JobMessage, job: str) -> None:
-    assert message.resolve_job(RECIPIENTS.get) == job
+def test_job_is_named_by_the_header_then_a_subscription_then_the_type(message: JobMessage, job: str) -> None:
+    assert message.resolve_job(find_job) == job
 
 
 @pytest.mark.parametrize(("routing_key", "received"), [(None, "neither"), ("unknown", "only a routing key")])
 def test_message_must_name_a_job(routing_key: str | None, received: str) -> None:
     with pytest.raises(aj.InvalidOption, match=f"got {received}"):
-        receive(type="", routing_key=routing_key).resolve_job({"": "empty"}.get)
+        receive(type="", routing_key=routing_key).resolve_job(find_job)
 
 
 @pytest.mark.parametrize(

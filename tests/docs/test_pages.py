@@ -27,7 +27,9 @@ QUICK = {"docs/jobs/define.md"}
 """Pages with only Python blocks. The others run under `scripts/test --all`."""
 NEEDS_PYTHON = {"docs/integrations/django.md": (3, 12)}  # for Django 6
 NEEDS_RABBITMQ = ("docs/jobs/consume-events.md", "docs/jobs/publish.md", "docs/production/rabbitmq.md")
-"""Pages that get a broker and a namespace of their own. They use only the `mail` queue."""
+"""Pages that get a broker and a namespace of their own."""
+RABBITMQ_QUEUES = ("audit", "default", "events", "mail")
+"""The queues that those pages use."""
 NEEDS_S3 = "docs/recipes/claim-check.md"
 NEEDS_POSTGRES_SERVER = (
     "docs/integrations/orms.md",
@@ -68,7 +70,7 @@ def test_every_code_block_works_with_rabbitmq(page: str, rabbitmq_server: str, t
     try:
         perform(page, tmp_path, seconds=500, ACTORJOBS_BROKER_URL=rabbitmq_server, ACTORJOBS_NAMESPACE=namespace)
     finally:
-        asyncio.run(forget(rabbitmq_server, namespace, ["mail"]))
+        asyncio.run(forget(rabbitmq_server, namespace, RABBITMQ_QUEUES))
 
 
 @pytest.mark.long

@@ -29,6 +29,7 @@ from actorjobs._brokers.rabbitmq.confirms import PERSISTENT, ConfirmedPublisher,
 from actorjobs._brokers.rabbitmq.connection import BLOCKED_MESSAGE, Connection, Session
 from actorjobs._brokers.rabbitmq.declaration import Declarer
 from actorjobs._brokers.rabbitmq.notifications import BLOCKED_SECONDS, MESSAGE_TYPE
+from actorjobs._brokers.rabbitmq.topology import is_delay_exchange
 from actorjobs._codec import clip
 from actorjobs._compat.amqp import UnreadableProperties
 from actorjobs._model.run import new_id
@@ -200,9 +201,11 @@ def read_job_message(message: DeliveredMessage) -> JobMessage:
             if value is not None:
                 headers[name.lower().replace("_", "-")] = _decode(value)
     exchange, routing_key = _read_route(message)
+    # The routing keys of the default exchange and the delay ladder address a queue, and don't describe an event.
+    is_event = bool(exchange) and not is_delay_exchange(exchange)
     return JobMessage(
         type=properties.message_type,
-        routing_key=routing_key if exchange else None,
+        routing_key=routing_key if is_event else None,
         message_id=properties.message_id or None,
         priority=properties.priority,
         user=properties.user_id or None,
@@ -213,12 +216,26 @@ def read_job_message(message: DeliveredMessage) -> JobMessage:
 
 
 def _read_route(message: DeliveredMessage) -> tuple[str, str]:
-    """Return the exchange and routing key, or the original ones of a republished copy."""
-    match message.exchange, message.header.properties.headers:
-        case "", {"actorjobs-original-exchange": str(exchange), "actorjobs-original-routing-key": str(routing_key)}:
-            return exchange, routing_key
-        case _:
-            return message.exchange or "", message.routing_key or ""
+    """Return the exchange and routing key, or the original ones of a forwarded message.
+
+    Republished copies and federated messages arrive through the default exchange. A
+    message can be both, and then the later step may have recorded only that exchange.
+    """
+    if not message.exchange:
+        headers = message.header.properties.headers or {}
+        for prefix in ("actorjobs-original", "x-original"):
+            exchange = _decode_name(headers.get(f"{prefix}-exchange"))
+            routing_key = _decode_name(headers.get(f"{prefix}-routing-key"))
+            if exchange and routing_key is not None:
+                return exchange, routing_key
+    return message.exchange or "", message.routing_key or ""
+
+
+def _decode_name(value: object) -> str | None:
+    """Convert a header to the text that a delivery's exchange or routing key would have."""
+    if isinstance(value, bytes | bytearray):
+        return value.decode(errors="backslashreplace")
+    return value if isinstance(value, str) else None
 
 
 def _decode(value: object) -> object:

@@ -153,13 +153,15 @@ class JobRecorder:
         return accepted
 
     def _resolve_job(self, queue: str, message: JobMessage) -> str:
-        registry = self._registry
-        job = message.resolve_job(partial(registry.find_recipient, queue))
-        if job in registry.subscribers and job not in registry.jobs and not message.is_from_producer:
-            raise InvalidOption(
-                f"Expected the name of a job, got {job!r}, which is in the routing_keys of a job on queue "
-                f"{min(registry.subscribers[job])!r}. Send it to that queue, as the routing key or the type property."
-            )
+        subscriptions = self._registry.subscriptions
+        job = message.resolve_job(partial(subscriptions.find_job, queue))
+        if job not in self._registry.jobs and not message.is_from_producer:
+            subscribed_queue = subscriptions.find_queue(job)
+            if subscribed_queue is not None:
+                raise InvalidOption(
+                    f"Expected the name of a job, got {job!r}, which is in the routing_keys of a job on queue "
+                    f"{subscribed_queue!r}. Send it to that queue, as the routing key or the type property."
+                )
         return check_job_name(job)
 
     async def _build_envelope(self, queue: str, message: JobMessage) -> Envelope:
@@ -207,7 +209,7 @@ class JobRecorder:
             validate_envelope(envelope, None)
         check_publishable(envelope)
         envelope.model_fields_set.discard("traceparent")  # See `with_inherited_trace`.
-        return self._deduct_age(envelope, message)
+        return self._deduct_age(_add_routing_key(envelope, message.routing_key), message)
 
     def _deduct_age(self, envelope: Envelope, message: JobMessage) -> Envelope:
         """Make the delay and the expiry count from the time of publication, if known."""
@@ -248,6 +250,14 @@ def _read_fields(message: JobMessage) -> dict[str, Any]:
     if (version := message.read_integer("actorjobs-version")) is not None:
         fields["version"] = check_version(version, "the actorjobs-version header")
     return fields
+
+
+def _add_routing_key(envelope: Envelope, routing_key: str | None) -> Envelope:
+    """Add the routing key to `meta`, and escape any NUL character, which cannot be stored."""
+    if routing_key is None:
+        return envelope
+    meta = {**envelope.meta, "routing_key": routing_key.replace("\0", r"\x00")}
+    return envelope.model_copy(update=check_options({"meta": meta}))
 
 
 def _to_key(message_id: str) -> str:

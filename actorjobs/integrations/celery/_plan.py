@@ -11,6 +11,7 @@ from pydantic_core import to_jsonable_python
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable
 from actorjobs._jobs.payloads import ParametersPayload
+from actorjobs._jobs.subscriptions import is_pattern
 from actorjobs._model.journal import GENERATED_KEY
 from actorjobs._model.run import After, Envelope
 from actorjobs._runtime.runtime import Runtime, get_definitions
@@ -122,7 +123,8 @@ class MessageRuns:
     def _definition(self, call: Call) -> Definition:
         name = job_name(call.task)
         definitions = get_definitions(self._runtime).values()
-        jobs = [job for job in definitions if job.name == name or call.task in job.routing_keys]
+        alias = None if is_pattern(call.task) else call.task  # Patterns apply only to routing keys.
+        jobs = [job for job in definitions if job.name == name or alias in job.routing_keys]
         if not jobs and call.task.startswith("celery."):
             raise UnknownJob(
                 f"{call.task} is a built-in task that only Celery's workers can run. Call the underlying task "

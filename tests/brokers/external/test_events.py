@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from itertools import product
 from typing import Any
 from uuid import uuid4
 
 import pika
 import pytest
+from aiormq.abc import DeliveredMessage
+from pamqp.commands import Basic
 from pydantic import RootModel
 
 import actorjobs as aj
+from actorjobs._brokers.rabbitmq import Topology
+from actorjobs._jobs.subscriptions import is_pattern, matches_topic
 from tests.brokers.external.support import Broker, echo, get_headers, wait_until_finished, wait_until_recorded
 from tests.brokers.pools import notifier_of
-from tests.support.waiting import becomes, until
+from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
 BODY = b'{"text": "a"}'
 
@@ -31,6 +36,11 @@ def ping() -> str:
 @aj.job("external:items", queue="work")
 async def items(payload: RootModel[list[int] | None]) -> str:
     return repr(payload.root)
+
+
+@aj.job("external:audit", queue="work", routing_keys=["#"])
+async def audit(ctx: aj.JobContext, text: str) -> dict[str, Any]:
+    return ctx.meta
 
 
 async def test_foreign_headers_do_not_control_a_run(broker: Broker) -> None:
@@ -173,3 +183,90 @@ async def test_empty_list_and_null_mean_no_arguments(broker: Broker, is_deployed
         *["dead_lettered"] * 2,
         *["pong"] * 2,
     ]
+
+
+async def test_patterns_match_the_same_keys_as_a_topic_exchange(broker: Broker) -> None:
+    def generate(words: list[str], max_length: int) -> list[str]:
+        return [".".join(key) for length in range(1, max_length + 1) for key in product(words, repeat=length)]
+
+    patterns = [*filter(is_pattern, generate(["a", "", "*", "#"], 3)), "#.a.#.b", "*.#.*.a", "a*.#", "#.A", "é.*"]
+    patterns.remove("#.#.#")  # RabbitMQ 4.3 refuses a binding with more than two `#`.
+    keys = sorted({*generate(["a", "b", ""], 4), *generate(["a", "*", "#", "a*", "A", "é"], 2)})
+    channel = broker.channel
+    await channel.exchange_declare(broker.namespace, exchange_type="topic", auto_delete=True)
+    queues = {pattern: (await channel.queue_declare(exclusive=True)).queue or "" for pattern in patterns}
+    for pattern, queue in queues.items():
+        await channel.queue_bind(queue, broker.namespace, pattern)
+    for key in keys:
+        await channel.basic_publish(b"", exchange=broker.namespace, routing_key=key)
+
+    routed: dict[str, list[str | None]] = {}
+    for pattern, queue in queues.items():
+        count = await broker.depth(queue)
+        deliveries = asyncio.Queue[DeliveredMessage]()
+        await channel.basic_consume(queue, deliveries.put, no_ack=True)
+        routed[pattern] = [(await deliveries.get()).routing_key for _ in range(count)]
+    assert routed == {pattern: [key for key in keys if matches_topic(pattern, key)] for pattern in patterns}
+
+
+@pytest.mark.parametrize("kind", ["fanout", "headers"])
+async def test_exchange_without_routing_keys_can_be_consumed(broker: Broker, kind: str) -> None:
+    exchange = f"{broker.namespace}.{kind}"
+    await broker.channel.exchange_declare(exchange, exchange_type=kind, auto_delete=True)
+    await broker.channel.queue_bind(broker.work, exchange, "", arguments={"tenant": "acme"})
+    await broker.channel.basic_publish(BODY, exchange=exchange, properties=Basic.Properties(headers={"tenant": "acme"}))
+    async with broker.runtime(audit, queues={"work": aj.Queue(external_jobs=[audit.name])}) as worker:
+        [run] = await wait_until_finished(worker, 1)
+    assert (run.job, run.tenant, run.result) == (audit.name, "acme", {"routing_key": ""})
+
+
+async def test_every_run_from_an_exchange_has_its_routing_key(broker: Broker) -> None:
+    producer_headers = {"actorjobs-options": '{"meta": {"release": 7}}'}
+    await broker.emit("order.placed", BODY, message_id="exact")
+    await broker.emit("order.7", BODY, message_id="pattern", message_type="Unknown")
+    await broker.emit("a\0b", BODY, message_id="header", headers={"actorjobs-job": "undeployed"})
+    await broker.emit("forwarded", BODY, message_id="producer", message_type=echo.name, headers=producer_headers)
+    await broker.publish(echo.name, BODY, message_id="direct")
+    async with broker.runtime(created, audit) as worker:
+        await wait_until_recorded(worker, 5)
+        await broker.emit("order.8", BODY, message_id="pattern")  # Another key doesn't make it a new event.
+        runs = await wait_until_recorded(worker, 6)
+    assert {run.idempotency_key: (run.job, run.meta) for run in runs} == {
+        "exact": (created.name, {"routing_key": "order.placed"}),
+        "pattern": (audit.name, {"routing_key": "order.7"}),
+        "header": ("undeployed", {"routing_key": r"a\x00b"}),
+        "producer": (echo.name, {"release": 7, "routing_key": "forwarded"}),
+        "direct": (echo.name, {}),
+    }
+
+
+async def test_pattern_ignores_notifications_and_messages_without_a_bound_exchange(broker: Broker) -> None:
+    exchange, routing_key = Topology(broker.namespace).route("work", 1)
+    async with broker.runtime(audit) as worker:
+        delayed = await echo.options(delay=0.5).dispatch("a")
+        await broker.publish(None, BODY)
+        assert "got neither" in await broker.take_reason()
+        await broker.channel.basic_publish(BODY, exchange=exchange, routing_key=routing_key)
+        assert "got neither" in await broker.take_reason()
+        await broker.emit("order.7", BODY, message_type="actorjobs.notification")
+        assert "reserved" in await broker.take_reason()
+        await delayed.result(timeout=TIMEOUT_SECONDS)
+        assert [run.id for run in await worker.runs.list()] == [delayed.id]
+
+
+async def test_ambiguous_federated_event_can_be_republished(broker: Broker) -> None:
+    async def handle(text: str) -> None: ...
+
+    orders = aj.job("orders", queue="work", routing_keys=["order.*"])(handle)
+    news = aj.job("news", queue="work", routing_keys=["*.new"])(handle)
+    await broker.publish(None, BODY, headers={"x-original-exchange": "shop", "x-original-routing-key": "order.new"})
+    async with broker.runtime(orders, news) as worker:
+        message = await broker.take(broker.rejected)
+        await until(lambda: notifier_of(worker).stats.external_jobs["rejected"])
+    headers = get_headers(message)
+    assert "['news', 'orders']" in headers["actorjobs-rejection-reason"]
+    assert (headers["actorjobs-original-exchange"], headers["actorjobs-original-routing-key"]) == ("shop", "order.new")
+    await broker.send(message.body, message.header.properties)
+    async with broker.runtime(orders) as worker:
+        [run] = await wait_until_finished(worker, 1)
+    assert (run.job, run.meta) == (orders.name, {"routing_key": "order.new"})

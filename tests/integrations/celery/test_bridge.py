@@ -57,6 +57,17 @@ async def test_task_goes_to_the_subscriber_on_its_queue(shop: Shop, sqlite_url: 
     assert {run.job: task_id for task_id, run in runs.items()} == sent
 
 
+async def test_pattern_never_matches_a_task(shop: Shop, sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
+    async def handle() -> None: ...
+
+    await shop.produce("""
+        app.send_task("shop.ping")
+        app.send_task("shop.*")
+    """)
+    async with bridged(shop, sqlite_url, jobs=[aj.job("all", queue=shop.queue, routing_keys=["shop.*"])(handle)]):
+        await until(lambda: caplog.text.count("No job is registered for Celery task") == 2)
+
+
 async def test_arguments_become_the_payload(shop: Shop, sqlite_url: str) -> None:
     sent = await shop.produce(f"""
         from datetime import UTC, datetime

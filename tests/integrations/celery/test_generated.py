@@ -152,3 +152,17 @@ def test_expected_error_cancels_the_run_and_reaches_the_backend(tmp_path: Path) 
             assert isinstance(task.AsyncResult("7").result, KeyError)
     """
     check(code, tmp_path)
+
+
+def test_alias_never_becomes_a_pattern(tmp_path: Path) -> None:
+    code = """
+        @app.task
+        def task(): ...
+
+        app.tasks["shop.old"] = app.tasks["shop.*"] = app.tasks[task.name]
+
+        async def main(job):
+            source = migrate(app, "__main__:app").source
+            assert 'routing_keys=["shop.old"]' in source and "topic pattern" in source
+    """
+    check(code, tmp_path)

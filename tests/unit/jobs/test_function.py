@@ -483,7 +483,6 @@ def test_invalid_handler_is_rejected_at_definition(function: Any, message: str) 
         ({"routing_keys": "mail:greet"}, "routing_keys must be a list"),
         ({"routing_keys": [""]}, "to be a non-empty string"),
         ({"routing_keys": [5]}, "to be a non-empty string"),
-        ({"routing_keys": ["order.*"]}, "Expected exact names"),
         ({"title": 5}, "title to be a string"),
         ({"title": "a\nb"}, "title to contain no control characters"),
         ({"display_fields": "email"}, "display_fields must be a list of fields"),

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from celery import Task
 
+from actorjobs._jobs.subscriptions import is_pattern
 from actorjobs._support.clock import MAX_DURATION
 from actorjobs._support.frozen import frozen
 from actorjobs.integrations.celery._migration.notes import Kind, Note
@@ -62,8 +63,11 @@ def write_job(task: Any, aliases: Sequence[str], name: str, note: Note) -> Gener
     options = _options(task, note)
     if inspect.iscoroutinefunction(_get_run_method(task)):
         note(Kind.TO_DO, _ABOUT_COROUTINES)
-    if aliases:
-        options = {"routing_keys": literal(list(aliases)) or "", **options}
+    for alias in filter(is_pattern, aliases):
+        note(Kind.TO_DO, f"The alias {alias!r} would be a topic pattern in routing_keys. Send the task by its name.")
+    routing_keys = [alias for alias in aliases if not is_pattern(alias)]
+    if routing_keys:
+        options = {"routing_keys": literal(routing_keys) or "", **options}
     if _ERRBACK.fullmatch(" ".join(parameter.name for parameter in parameters)):
         return _write_errback(task, name, options, parameters[3:])
     declared = [_declaration(parameter) for parameter in parameters]
