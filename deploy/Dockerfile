@@ -1,4 +1,4 @@
-# A worker image. It uses SQLite in the /data volume unless you set ACTORJOBS_STORE_URL.
+# A worker image. For SQLite in the /data volume, set ACTORJOBS_STORE_URL=sqlite:////data/actorjobs.db.
 #   docker build -t actorjobs -f deploy/Dockerfile .
 # To install other extras: --build-arg EXTRAS=mysql,uvloop
 ARG PYTHON=3.13
@@ -13,12 +13,12 @@ RUN python -m venv /opt/actorjobs \
 
 FROM python:${PYTHON}-slim
 RUN useradd --system --uid 10001 --home-dir /data --shell /usr/sbin/nologin actorjobs \
-    && install -d -o actorjobs -g actorjobs /data /app
+    && install -d -o actorjobs -g actorjobs /data
 COPY --from=build /opt/actorjobs /opt/actorjobs
 ENV PATH=/opt/actorjobs/bin:$PATH \
     PYTHONUNBUFFERED=1 \
-    PYTHONPATH=/app \
-    ACTORJOBS_STORE_URL=sqlite:////data/actorjobs.db
+    PYTHONPATH=/app
+# Root owns /app, so a worker without a store URL fails instead of creating a SQLite file outside the volume.
 WORKDIR /app
 USER 10001
 VOLUME /data

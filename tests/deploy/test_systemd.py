@@ -70,6 +70,19 @@ def test_unit_survives_an_oom_kill_of_a_child() -> None:
     assert unit()["Service"]["OOMPolicy"] == "continue"
 
 
+def test_unit_restarts_after_every_exit_status() -> None:
+    """An import that fails temporarily has the same exit status as an invalid option."""
+    service = unit()["Service"]
+    assert service["Restart"] == "always"
+    assert "RestartPreventExitStatus" not in service
+
+
+def test_unit_sets_no_store_and_defaults_to_its_state_directory() -> None:
+    service = unit()["Service"]
+    assert "Environment=ACTORJOBS_STORE_URL" not in UNIT.read_text(encoding="utf-8")
+    assert service["WorkingDirectory"] == f"%S/{service['StateDirectory']}"
+
+
 @dataclass
 class NotifySocket:
     """The datagrams that the service has sent, with their arrival times."""
@@ -108,7 +121,6 @@ async def service(
     address = notifications.receiver.getsockname()
     variables = {
         "ACTORJOBS_APP": "tests.deploy.notified_app:runtime",
-        "ACTORJOBS_STORE_URL": f"sqlite:///{directory}/actorjobs.db",
         "PYTHONPATH": str(DEPLOY.parent),
         "NOTIFY_SOCKET": address if isinstance(address, str) else "@" + address[1:].decode(),
         "WATCHDOG_USEC": str(round(WATCHDOG_SECONDS * 1_000_000)),

@@ -11,6 +11,7 @@ confirm the change with `PRAGMA data_version`, which takes microseconds.
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import secrets
 import sqlite3
@@ -422,11 +423,23 @@ def _create_file(path: str) -> None:
 
     SQLite would make it world-readable. SQLite's auxiliary files inherit this file's
     mode.
+
+    Raises:
+        StoreUnavailable: The directory is not writable.
     """
     # Never open an existing file here. Closing it would drop the locks that SQLite holds
-    # on it in this process. Errors are ignored because SQLite reports them itself.
-    with _creation_lock, suppress(OSError):
-        os.close(os.open(os.path.realpath(path), os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
+    # on it in this process.
+    real_path = os.path.realpath(path)
+    try:
+        with _creation_lock:
+            os.close(os.open(real_path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
+    except OSError as error:
+        # SQLite reports the other errors itself.
+        if error.errno in (errno.EACCES, errno.EROFS) and not os.path.exists(real_path):
+            raise StoreUnavailable(
+                f"The store at {os.path.abspath(path)} cannot be created, because its directory is not writable. "
+                "Set ACTORJOBS_STORE_URL or Runtime(store=...) to your database, or to a file in a writable directory."
+            ) from None
 
 
 _creation_lock = threading.Lock()
