@@ -1,5 +1,9 @@
--- Least-privilege roles for the store on PostgreSQL. Run this as a superuser in the store's database, before the first
--- `actorjobs db upgrade` and after every upgrade. It is idempotent. Then set each role's password with \password.
+-- Least-privilege roles for the store on PostgreSQL. Run this before the first `actorjobs db upgrade` and after every
+-- upgrade, as a superuser or as an administrator that has CREATEROLE and owns the database. It is idempotent.
+--
+--   psql -v ON_ERROR_STOP=1 -d DATABASE -f postgres-roles.sql
+--
+-- Then set each role's password with \password.
 --
 --   jobs_owner    owns the tables; use it only for `actorjobs db upgrade` and `actorjobs audit purge`
 --   jobs_worker   workers and CLI operators: can read and write all tables, but only append to the audit log
@@ -7,7 +11,7 @@
 --                 manage schedules; cannot register as a worker, pause queues or change limits
 --   jobs_reader   dashboards: can read, and sign users in
 --
--- The audit log, actorjobs_audit_log, is append-only for every role except jobs_owner.
+-- The audit log, actorjobs_audit_log, is append-only for every role except jobs_owner and its members.
 DO $$
 DECLARE
   role text;
@@ -18,6 +22,10 @@ BEGIN
     END IF;
     EXECUTE format('GRANT CONNECT ON DATABASE %I TO %I', current_database(), role);
   END LOOP;
+  -- Only a superuser or a member of jobs_owner can set its default privileges and grant access to its tables.
+  IF NOT pg_has_role('jobs_owner', 'USAGE') THEN
+    GRANT jobs_owner TO CURRENT_USER;
+  END IF;
 END $$;
 
 REVOKE CREATE ON SCHEMA public FROM PUBLIC;
