@@ -252,5 +252,6 @@ def test_upgrade_job_is_admitted_wherever_workers_are() -> None:
     worker = manifests()["Deployment", "actorjobs-worker"]["spec"]["template"]["spec"]
     assert job["securityContext"] == worker["securityContext"]
     assert job["containers"][0]["securityContext"] == worker["containers"][0]["securityContext"]
+    assert job["containers"][0]["resources"] == worker["containers"][0]["resources"], "A quota requires resources."
     # `kubectl apply` rejects a generated name.
     assert "kubectl create -f upgrade.yaml" in (DEPLOY / "README.md").read_text(encoding="utf-8")
