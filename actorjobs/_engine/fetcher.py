@@ -22,6 +22,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 from actorjobs._engine.extensions import ClaimStrategy
 from actorjobs._engine.poison import PoisonCandidates
@@ -33,6 +34,8 @@ logger = logging.getLogger("actorjobs.worker")
 
 NO_LEASE_RETRY_DELAY = 0.25
 CLAIM_RETRY_DELAY = 1.0
+RELEASE_TIMEOUT = 1.0
+"""Seconds that a claim waits for earlier releases, whose runs a transaction may have locked."""
 
 PREFETCH_THRESHOLD_SECONDS = 0.05
 """The average run duration below which a pool prefetches one run per actor.
@@ -136,6 +139,7 @@ class Fetcher:
 
     def __post_init__(self) -> None:
         self._may_have_orphans = False
+        self._releases: list[asyncio.Future[Any]] = []
         self._check_candidates_at = math.inf
         self.is_postponed = False
         """Whether the last claim left due runs that it will take within a minute."""
@@ -160,11 +164,21 @@ class Fetcher:
         self.task.retire()
         await self.task.wait_stopped()
 
+    def wait_for_release(self, commit: asyncio.Future[Any]) -> None:
+        """Delay the next claim until a release has committed, so that no later run overtakes it."""
+        self._releases.append(commit)
+
     async def _fetch(self) -> None:
         notifier = self.services.notifier
         while True:
             self.is_postponed = False
             slots = await self.task.idle(self.load.free_slots)
+            if self._releases:
+                releases = self._releases
+                self._releases = []
+                await self.task.idle(partial(asyncio.wait, releases, timeout=RELEASE_TIMEOUT))
+                continue
+
             owner = self.owner()
             if owner is None:
                 await self.task.idle(partial(notifier.wait, self.queue, NO_LEASE_RETRY_DELAY, is_drained=False))

@@ -17,7 +17,7 @@ from actorjobs._engine.events import Subscriber
 from actorjobs._engine.group_commit import GroupCommit, GroupCommitWriter, GroupedLookup, RetryItem
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.lifecycle import RESULT_REJECTED
-from actorjobs._model.run import Accepted, Envelope, ErrorInfo, Outcome, RunState
+from actorjobs._model.run import Accepted, Envelope, ErrorInfo, Outcome, ReceivedEnvelope, RunState
 from actorjobs._store.engine.dispatches import Notified
 from actorjobs._store.sql.database import LockTimeout, RowLocked
 from actorjobs.errors import NoRuntime, ValueRejected
@@ -275,12 +275,19 @@ def found(item: Envelope) -> Accepted:
 
 
 class TestDispatches:
-    async def test_keyed_dispatches_are_inserted_separately_in_the_order_of_their_keys(self, writes: Writer) -> None:
+    async def test_keyed_dispatches_are_inserted_separately_in_dispatch_order(self, writes: Writer) -> None:
         envelopes = [envelope(idempotency_key=key) for key in "bca"] + [envelope(unique={}), envelope()]
         results = await asyncio.gather(*map(writes.writer.accept, envelopes))
         assert [result.run_id for result in results] == [item.id for item in envelopes]
         keys = [[item.idempotency_key for item in group] for group in writes.inserts.groups]
-        assert keys == [[None, "a", "b", "c"], [None]]
+        assert keys == [["b", "c", "a", None], [None]]
+
+    async def test_job_messages_share_a_group_whether_or_not_they_have_keys(self, writes: Writer) -> None:
+        envelopes = [
+            ReceivedEnvelope(**dict(envelope(idempotency_key=key)), body_digest="") for key in ("b", None, "a")
+        ]
+        await asyncio.gather(*map(writes.writer.accept, envelopes))
+        assert writes.inserts.groups == [envelopes]
 
     async def test_only_committed_runs_are_announced(self, writes: Writer) -> None:
         good = envelope()

@@ -94,5 +94,4 @@ def test_new_rows_have_the_inserted_columns() -> None:
     hints = get_type_hints(NewRow)
     assert tuple(hints) == (*COLUMNS, "input_from")
     stored = get_type_hints(RunRow)
-    # Runs from earlier releases have no `insert_seq`.
-    assert [name for name in hints if hints[name] != stored[name]] == ["insert_seq"]
+    assert [name for name in hints if hints[name] != stored[name]] == []

@@ -87,7 +87,7 @@ class Attempts:
         """The only hook that also applies in a caller's transaction."""
 
     async def claim_due(self, requests: Sequence[ClaimRequest], owner: str) -> Sequence[ClaimResult]:
-        """Claim due runs for `owner`, ordered by priority and then by due time.
+        """Claim due runs for `owner`, ordered by priority, due time, and dispatch order.
 
         Rows that another transaction has locked are skipped. The `Claimer` must handle
         either all of the requests or none of them.
@@ -188,9 +188,13 @@ class Attempts:
             return self._write_settlements(connection, settlements, hooked, skip_locked)
 
         try:
-            return await database.write(work, only=None if hooked else "one statement")
+            results = await database.write(work, only=None if hooked else "one statement")
         except RestartTransaction:
             return await self.settle(settlements, skip_locked=skip_locked)
+        for settlement in settlements:
+            if not settlement.has_started:
+                self._context.dialect.rewind_scans(self._context.namespace, settlement.claim)
+        return results
 
     def _write_settlements(
         self,

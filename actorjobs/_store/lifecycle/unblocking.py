@@ -561,7 +561,7 @@ def _start_unique(
 
 def _restore_dispatch(run: RunRow, dispatch: NewRun, now: datetime) -> Values:
     """Give a deferred run's dispatch its place in the order, and return the values that unblock the run."""
-    dispatch.row["insert_seq"] = run.insert_seq or 0
+    dispatch.row["insert_seq"] = run.insert_seq
     dispatch.row["order_key"] = run.order_key
     dispatch.row["order_rank"] = None if run.order_key is None else OrderRank.WAITING.value
     timed = add_timestamps(dispatch, run.inserted_at, lambda at: at)

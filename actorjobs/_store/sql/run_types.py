@@ -94,13 +94,13 @@ class KeyedRun(RunStatus):
     unique_digest: str | None
     batch: str | None
     inserted_at: datetime
-    insert_seq: int | None
+    insert_seq: int
     expires_at: datetime | None
 
     @property
     def dispatch_order(self) -> tuple[datetime, int]:
         """The key that sorts runs in the order of their dispatches."""
-        return self.inserted_at, self.insert_seq or 0
+        return self.inserted_at, self.insert_seq
 
     def is_past_expiry(self, now: datetime) -> bool:
         """Return `True` if a waiting run can no longer start, although it has yet to be marked as expired."""

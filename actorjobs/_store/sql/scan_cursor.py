@@ -5,7 +5,8 @@ this worker does not have and, on PostgreSQL, dead entries that a long transacti
 from being vacuumed. After a slow scan, later scans therefore start where it ended.
 
 A periodic full scan finds the runs before the cursor, such as runs whose transaction
-was slow to commit, or runs of jobs that the worker has since registered.
+was slow to commit, runs that another worker has released, or runs of jobs that the
+worker has since registered.
 """
 
 from __future__ import annotations
@@ -104,6 +105,10 @@ class ScanCursor:
             self._positions = [max(position, now - timedelta(seconds=elapsed)) for position in self._positions]
         if search.is_complete:
             self._schedule_full_scan(search, elapsed, server_seconds)
+
+    def rewind(self, priority: int, due_at: datetime) -> None:
+        """Move the cursor back, so that the next scan finds a run that was released."""
+        self._positions[priority] = min(self._positions[priority], due_at)
 
     def _schedule_full_scan(self, search: Search, elapsed: float, server_seconds: float | None) -> None:
         if server_seconds is None:

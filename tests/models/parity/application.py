@@ -14,9 +14,12 @@ TWICE = aj.Retry(attempts=2, backoff=aj.Fixed(3))
 IN_ORDER = aj.Ordered(by="key")
 QUEUED = aj.Unique(["key"], while_="queued")
 LATEST = aj.Unique(["key"], while_="queued", on_conflict="replace")
+QUEUES = {"default": 10, "serial": 1}
+SERIAL: dict[str, Any] = {"queue": "serial", "order": "serial"}
+"""The options for the queue with one actor and no limits, whose effects have a total order."""
 
 effects: list[tuple[str, str]] = []
-"""The `Ordered` key, or an empty string, and the description of each effect."""
+"""The order that each effect belongs to, or an empty string, and its description."""
 
 
 def _record(ctx: aj.JobContext, order: str, label: str, key: int) -> None:
@@ -53,14 +56,15 @@ def _define_durable(name: str, *, order: str = "", **options: Any) -> Callable[.
 JOBS = {
     job.name: job
     for job in (
-        _define("plain"),
-        _define("identical", unique=aj.Unique()),
-        _define("active", unique=aj.Unique(["key"])),
-        _define("active_raise", unique=aj.Unique(["key"], on_conflict="raise")),
-        _define("active_replace", unique=aj.Unique(["key"], on_conflict="replace")),
-        _define("throttled", unique=aj.Unique(["key"], period=20)),
+        _define("dependent"),
+        _define("plain", **SERIAL),
+        _define("identical", unique=aj.Unique(), **SERIAL),
+        _define("active", unique=aj.Unique(["key"]), **SERIAL),
+        _define("active_raise", unique=aj.Unique(["key"], on_conflict="raise"), **SERIAL),
+        _define("active_replace", unique=aj.Unique(["key"], on_conflict="replace"), **SERIAL),
+        _define("throttled", unique=aj.Unique(["key"], period=20), **SERIAL),
         _define("queued", unique=QUEUED),
-        _define("queued_raise", unique=aj.Unique(["key"], while_="queued", on_conflict="raise")),
+        _define("queued_raise", unique=aj.Unique(["key"], while_="queued", on_conflict="raise"), **SERIAL),
         _define("latest", unique=LATEST, order="latest {tenant} {key}"),
         _define(
             "debounced",

@@ -18,7 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 import actorjobs as aj
 from actorjobs.admin import BulkResult, Explanation
 from actorjobs.types import Attempt, MessageRecord, Run, StepRecord
-from tests.models.parity.application import JOBS, effects
+from tests.models.parity.application import JOBS, QUEUES, effects
 from tests.models.parity.programs import Line, Program, Step, Tx, format_program
 from tests.store.databases import is_postgres
 from tests.support.waiting import until
@@ -54,7 +54,7 @@ async def play(program: Program, url: str, *, with_tx: bool) -> list[str]:
     if not with_tx:
         program = [replace(step, tx=None) for step in program]
     await player.play([*program, Step([Line("finish()")], has_worker=True)])
-    # Allowed ("Order without `Ordered`"): the effects that have no key are a multiset.
+    # Allowed ("Order" and "Until the merge"): the effects that belong to no order are a multiset.
     unordered = sorted(effect for order, effect in effects if not order)
     ordered = [f"{order}: {effect}" for order, effect in sorted(effects, key=itemgetter(0)) if order]
     return [*player.answers, *(f"effect: {effect}" for effect in [*ordered, *unordered])]
@@ -66,7 +66,9 @@ class _Player:
         self._url = url
         self._clock = _Clock()
         self._start = self._clock.now()
-        self._runtime = aj.Runtime(store=url, namespace=uuid.uuid4().hex, jobs=jobs, clock=self._clock, grace=0)
+        self._runtime = aj.Runtime(
+            store=url, namespace=uuid.uuid4().hex, jobs=jobs, queues=QUEUES, clock=self._clock, grace=0
+        )
         self._handles: dict[str, aj.RunHandle[Any]] = {}
 
     async def play(self, program: Program) -> None:
@@ -112,10 +114,12 @@ class _Player:
 
     @asynccontextmanager
     async def _paused(self) -> AsyncGenerator[None]:
-        await self._runtime.queues.pause("default")
+        for queue in QUEUES:
+            await self._runtime.queues.pause(queue)
         yield
         await self._clock.settle()
-        await self._runtime.queues.resume("default")
+        for queue in QUEUES:
+            await self._runtime.queues.resume(queue)
 
     @asynccontextmanager
     async def _transaction(self, kind: Tx | None) -> AsyncGenerator[Any]:

@@ -22,7 +22,7 @@ THEMES = (
     ("debounced",),
     ("active", "active_raise", "active_replace", "queued_raise"),
     ("identical", "throttled", "plain"),
-    tuple(JOBS),
+    tuple(job for job in JOBS if job != "dependent"),
 )
 """The jobs that one program uses. With few jobs, more dispatches conflict."""
 WORKER_PHASES = ([True], [False, True], [False, True], [True, False, True])
@@ -113,7 +113,7 @@ class _Writer:
     def _step(self, has_worker: bool) -> Step:
         if not self._jobs or self._chance(0.5):
             return Step(list(self._writes()), has_worker, self._pick_tx())
-        # Allowed ("Order without `Ordered`"): a link with a key races with the other runs that are due.
+        # Allowed ("Order"): a link that belongs to an order races with the other runs that are due.
         if has_worker and self._chance(0.1):
             return Step([self._chain("plain", self._random.choice(self._theme))], has_worker, self._pick_tx())
         choices = [self._operation] * 5 + [self._bulk_operation] * 2 + [self._wait] * 3 + [self._direct, self._batch]
@@ -140,10 +140,10 @@ class _Writer:
             return Line(earlier.code, self._declare(self._jobs[earlier.variable]))
         if self._jobs and self._chance(0.08):
             dependency = self._pick()
-            label = self._declare("plain")
-            return Line(f'plain.options(after={dependency}, tx=tx).dispatch("{label}", 0)', label)
+            label = self._declare("dependent")
+            return Line(f'dependent.options(after={dependency}, tx=tx).dispatch("{label}", 0)', label)
         if self._chance(0.08):
-            return self._chain(job, "plain")
+            return self._chain(job, "dependent")
         label = self._declare(job)
         if self._chance(0.08):
             envelopes = f"{self._call(job, 'envelope', label + '1')}, {self._call(job, 'envelope', label + '2')}"
@@ -168,7 +168,7 @@ class _Writer:
         first, second = self._random.choices(self._theme, k=2)
         label = self._declare(second)
         members = f"{self._call(first, 'envelope', label + '1')}, {self._call(second, 'envelope', label + '2')}"
-        return Line(f'fill_batch({members}, then=plain.envelope("{label}3", 0))', label)
+        return Line(f'fill_batch({members}, then=dependent.envelope("{label}3", 0))', label)
 
     @property
     def _recipients(self) -> list[str]:

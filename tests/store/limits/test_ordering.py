@@ -84,7 +84,7 @@ def test_heads_sort_by_attempts_and_then_by_position() -> None:
     expected = [
         HEAD._replace(order_rank=OrderRank.STARTED, order_at=later(NOON, 2)),
         HEAD._replace(order_rank=OrderRank.ATTEMPTED, order_at=soon),
-        HEAD._replace(order_rank=OrderRank.HOLDING, insert_seq=None, id="z"),
+        HEAD._replace(order_rank=OrderRank.HOLDING, insert_seq=0, id="z"),
         HEAD._replace(order_rank=OrderRank.PINNED, id="a"),
         HEAD,
         HEAD._replace(order_inserted_at=soon, insert_seq=1),

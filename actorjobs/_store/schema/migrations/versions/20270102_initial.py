@@ -305,7 +305,7 @@ def _define_tables(types: _Types) -> dict[str, list[sa.Column[Any]]]:
             sa.Column("uniqueness_config", types.text),
             sa.Column("first_inserted_at", types.timestamp),
             sa.Column("inserted_at", types.timestamp, nullable=False),
-            sa.Column("insert_seq", sa.BigInteger),
+            sa.Column("insert_seq", sa.BigInteger, nullable=False, server_default="0"),
             sa.Column("order_key", types.string(132)),
             sa.Column("has_stream", sa.Boolean),
             sa.Column("checkpoint", types.text),
@@ -494,9 +494,9 @@ _INDEXES = {
         _Index("actorjobs_runs_batch", "batch state -id", where="batch IS NOT NULL", on_mysql="batch state id"),
         _Index(
             "actorjobs_runs_due",
-            "namespace queue partition_key priority available_at",
+            "namespace queue partition_key priority available_at inserted_at insert_seq",
             where="state IN ('scheduled', 'queued', 'retrying')",
-            on_mysql="namespace queue state partition_key priority available_at",
+            on_mysql="namespace queue state partition_key priority available_at inserted_at insert_seq",
         ),
         _Index(
             "actorjobs_runs_ended",
