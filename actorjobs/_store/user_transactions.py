@@ -6,8 +6,9 @@ workers never need it.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
@@ -17,13 +18,15 @@ from sqlalchemy.exc import DBAPIError, UnboundExecutionError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.util import greenlet_spawn
 
+from actorjobs._compat.asyncio import find_running_loop
 from actorjobs._jobs.sessions import track_connection
 from actorjobs._model.transaction import SYNC_DRIVER, Driver, Transaction, get_driver
 from actorjobs._store.commit_hooks import listen_to_sessions
 from actorjobs._store.context import Repository, StoreContext
 from actorjobs._store.sql.database import Atomic, aborted_error, unavailable_error, value_rejected
-from actorjobs._store.sql.dialect import UnverifiedSchema
+from actorjobs._store.sql.dialect import Identity, UnverifiedSchema
 from actorjobs._store.sql.migrate import read_identity
+from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs.errors import InvalidOption, StoreUnavailable, TransactionRolledBack
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
@@ -36,6 +39,8 @@ It receives the schema that was last verified for the connection's engine, or an
 `UnverifiedSchema` for a raw connection. It must check by itself that the session has that schema.
 """
 
+ReadIdentity: TypeAlias = Callable[[], Identity]
+
 _UNVERIFIED = object()
 _FALLBACK_ERROR_CLASSES = ("26", "42")
 """The SQLSTATE classes for a missing prepared statement, table, or privilege.
@@ -44,34 +49,49 @@ The general path either avoids these errors or explains them.
 """
 
 
+class WrongDatabase(InvalidOption):
+    """A transaction's database does not have the store's identity. Nothing was written."""
+
+
 class UserTransactions:
     """A runner for store operations inside the application's transactions.
 
-    Each `tx` must be a result of `resolve_transaction`.
+    Each `tx` must be a result of `resolve_transaction`. If its database has another identity
+    than the store had, the store's identity is read again and the operation is repeated
+    once, because the store may have been restored or renamed since.
 
     Raises:
         InvalidOption: The transaction belongs to another database, or the session has
             no default engine.
         TransactionRolledBack: The database rolled back the whole transaction.
         ValueRejected: The database rejected a value.
-        StoreUnavailable: Any other database error occurred.
+        StoreUnavailable: The identity could not be read, or any other database error occurred.
     """
 
-    def __init__(self, context: StoreContext) -> None:
+    def __init__(self, context: StoreContext, read_external: ReadIdentity | None = None) -> None:
+        """Pass `read_external` if the store uses a framework's connections instead of its own."""
         self._context = context
+        self._read_external = read_external
         self._verified_engines: WeakKeyDictionary[Engine, object] = WeakKeyDictionary()
         """Engines known to reach this database, each with its last verified schema."""
+        self.identity: Identity | None = None
+        """The identity of the store when it was last read."""
+        self._loop: asyncio.AbstractEventLoop | None = None
+        """The event loop of the store's own connections."""
         listen_to_sessions()
+
+    def open(self, identity: Identity) -> None:
+        """Accept transactions on the database that the store has just connected to."""
+        self.identity = identity
+        if self._read_external is None:
+            self._loop = portal_loop()
 
     async def run(self, tx: Transaction, work: Callable[[Connection], T], *, fast_path: FastPath[T] | None = None) -> T:
         """Run `work` in the transaction, on the event loop, unless `fast_path` succeeds."""
-        if driver := get_driver(tx):
-            with self._translate_errors():
-                return await greenlet_spawn(self._run_on_driver_connection, tx, driver, work, fast_path)
-        if run_unwrapped := getattr(tx, "run_sync", None):  # An `AsyncSession` or `AsyncConnection`.
-            result: T = await run_unwrapped(self.run_sync, work, fast_path=fast_path)
-            return result
-        return self.run_sync(tx, work, fast_path=fast_path)
+        with suppress(WrongDatabase):
+            return await self._run_once(tx, work, fast_path)
+        self._update_identity(await self._context.database.read(read_identity))
+        return await self._run_once(tx, work, fast_path)
 
     def run_sync(
         self,
@@ -82,6 +102,43 @@ class UserTransactions:
         atomic: Atomic = nullcontext,
     ) -> T:
         """Run `work` inside `atomic`, in the calling thread, unless `fast_path` succeeds."""
+        with suppress(WrongDatabase):
+            return self._run_once_sync(tx, work, fast_path, atomic)
+        if self._read_external is not None:
+            self._update_identity(self._read_external())
+        elif self._loop is not None and self._loop is not find_running_loop():  # A blocked loop cannot read it.
+            self._update_identity(run_on_loop(self._loop, partial(self._context.database.read, read_identity)))
+        return self._run_once_sync(tx, work, fast_path, atomic)
+
+    def _update_identity(self, current: Identity) -> None:
+        if current == self.identity:
+            return
+        if self._read_external is not None and self.identity is not None and current.id != self.identity.id:
+            return  # The framework's connection may have switched to a tenant's schema, which is not the store.
+        if current.id is None:
+            raise StoreUnavailable(
+                f"Cannot verify the database of tx=, because the store at {self._context.database.redacted_url} "
+                "has no actorjobs tables. If it is being restored, try again afterward."
+            )
+        self.identity = current
+        self._verified_engines.clear()
+
+    async def _run_once(self, tx: Transaction, work: Callable[[Connection], T], fast_path: FastPath[T] | None) -> T:
+        if driver := get_driver(tx):
+            with self._translate_errors():
+                return await greenlet_spawn(self._run_on_driver_connection, tx, driver, work, fast_path)
+        if run_unwrapped := getattr(tx, "run_sync", None):  # An `AsyncSession` or `AsyncConnection`.
+            result: T = await run_unwrapped(self._run_once_sync, work, fast_path)
+            return result
+        return self._run_once_sync(tx, work, fast_path)
+
+    def _run_once_sync(
+        self,
+        tx: Transaction,
+        work: Callable[[Connection], T],
+        fast_path: FastPath[T] | None,
+        atomic: Atomic = nullcontext,
+    ) -> T:
         with self._translate_errors():
             if get_driver(tx) == SYNC_DRIVER:
                 return self._run_on_driver_connection(tx, SYNC_DRIVER, work, fast_path)
@@ -121,11 +178,11 @@ class UserTransactions:
         """Run `work` in a savepoint on a raw connection, unless `fast_path` succeeds."""
         borrow = self._context.backend.borrow
         if borrow is None:
-            raise self._wrong_database("a PostgreSQL server")
-        if fast_path is not None:
+            raise InvalidOption(self._describe_mismatch("a PostgreSQL server"))
+        if fast_path is not None and self.identity is not None:
             try:
                 with suppress_instrumentation(), borrow(tx, driver, only_text=True) as connection:
-                    result = fast_path(connection, UnverifiedSchema(self._context.identity))
+                    result = fast_path(connection, UnverifiedSchema(self.identity))
                 if result is not None:
                     return result
             except DBAPIError as error:
@@ -136,8 +193,7 @@ class UserTransactions:
             borrow(tx, driver, only_text=False) as connection,
             self._context.dialect.in_user_transaction(connection),
         ):
-            if read_identity(connection) != self._context.identity:
-                raise self._wrong_database("another database or schema")
+            self._check_identity(read_identity(connection))
             return work(connection)
 
     def _run_in_transaction(
@@ -188,20 +244,25 @@ class UserTransactions:
     def _check_backend(self, connection: Connection) -> None:
         backend = connection.engine.url.get_backend_name()
         if backend not in self._context.backend.schemes:
-            raise self._wrong_database(backend)
+            raise InvalidOption(self._describe_mismatch(backend))
 
     def _check_database(self, connection: Connection, schema: object) -> None:
         if self._verified_engines.get(connection.engine, _UNVERIFIED) == schema:
             return
-        if read_identity(connection, schema if isinstance(schema, str) else None) != self._context.identity:
-            actual_url = self._context.backend.redact_url(connection.engine.url)
-            raise self._wrong_database(f"another database or schema ({actual_url})")
+        actual = read_identity(connection, schema if isinstance(schema, str) else None)
+        self._check_identity(actual, self._context.backend.redact_url(connection.engine.url))
         self._verified_engines[connection.engine] = schema
 
-    def _wrong_database(self, actual: str) -> InvalidOption:
-        return InvalidOption(
-            f"Expected tx= to be a transaction on the store's database ({self._context.database.redacted_url}), "
-            f"got a transaction on {actual}. Set ACTORJOBS_STORE_URL to your application's database."
+    def _check_identity(self, actual: Identity, url: str | None = None) -> None:
+        if actual != self.identity:
+            raise WrongDatabase(self._describe_mismatch(f"another database or schema ({_describe(actual, url)})"))
+
+    def _describe_mismatch(self, actual: str) -> str:
+        store = _describe(self.identity, self._context.database.redacted_url)
+        return (
+            f"Expected tx= to be a transaction on the store's database ({store}), got a transaction on {actual}. "
+            "Set ACTORJOBS_STORE_URL to your application's database. If the databases are meant to differ, "
+            "dispatch after your commit, with an idempotency key instead of tx=."
         )
 
 
@@ -211,6 +272,12 @@ class TransactionalRepository(Repository):
     def __init__(self, context: StoreContext, user_transactions: UserTransactions) -> None:
         super().__init__(context)
         self._user_transactions = user_transactions
+
+
+def _describe(identity: Identity | None, url: str | None) -> str:
+    """Describe a database by its name, if it has one, and by its URL, if that is known."""
+    name = repr(identity.database) if identity and identity.database else None
+    return " at ".join(filter(None, (name, url)))
 
 
 def _fail_if_aborted(connection: Connection) -> None:

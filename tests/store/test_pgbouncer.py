@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -29,13 +30,17 @@ async def double(n: int) -> int:
 
 @contextmanager
 def pgbouncer(command: list[str], server: URL, directory: Path, **settings: object) -> Iterator[URL]:
-    """Run PgBouncer without authentication in front of the server, and yield its URL."""
+    """Run PgBouncer without authentication in front of the server, and yield its URL.
+
+    The URL's database is also available under the name `alias`.
+    """
     port = free_port()
     defaults = {"listen_addr": "127.0.0.1", "listen_port": port, "unix_socket_dir": "", "auth_type": "any"}
     login = f"host={server.host} port={server.port} user={server.username} password={server.password}"
     lines = [f"{name} = {value}" for name, value in (defaults | settings).items()]
     config = directory / "pgbouncer.ini"
-    config.write_text("\n".join(["[databases]", f"* = {login}", "[pgbouncer]", *lines]))
+    alias = f"alias = {login} dbname={server.database}"
+    config.write_text("\n".join(["[databases]", alias, f"* = {login}", "[pgbouncer]", *lines]))
     user = ["-u", "nobody"] if os.getuid() == 0 else []
     if user:  # The unprivileged user must be able to read the file.
         config.chmod(0o644)
@@ -48,7 +53,7 @@ def pgbouncer(command: list[str], server: URL, directory: Path, **settings: obje
             time.sleep(0.02)
         yield server.set(host="127.0.0.1", port=port)
     finally:
-        process.terminate()
+        process.send_signal(signal.SIGQUIT)  # After SIGTERM, PgBouncer would wait for its clients to disconnect.
         process.wait(60)
 
 

@@ -142,6 +142,10 @@ class ExternalDatabase(Database):
         """Run `work` in a transaction, from synchronous code."""
         return self._run_transaction(self.begin, work)
 
+    def read_sync(self, work: Callable[[Connection], T]) -> T:
+        """Run read-only `work`, from synchronous code."""
+        return self._run_unwrapped(work)
+
     def write_unwrapped(self, work: Callable[[Connection, Atomic], T]) -> T:
         """Run `work` without a transaction or savepoint of its own, where that is safe.
 
@@ -179,7 +183,7 @@ class ExternalDatabase(Database):
         return await self._call(partial(self.write_sync, work_with_settings))
 
     async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
-        return await self._call(partial(self._run_unwrapped, work))
+        return await self._call(partial(self.read_sync, work))
 
     def _run_transaction(
         self, connected: Callable[[], AbstractContextManager[Connection]], work: Callable[[Connection], T]
