@@ -31,6 +31,7 @@ class ChildSetup:
 
     Attributes:
         jobs: The names of all jobs registered with the runtime.
+        namespace: The worker's namespace, or `None` if a test harness has replaced it.
         modules: The modules to import before the handlers.
         handlers: The import paths of the isolated handlers.
         forked_handlers: The subset of `handlers` that may run in a forked child.
@@ -40,6 +41,7 @@ class ChildSetup:
     """
 
     jobs: tuple[str, ...]
+    namespace: str | None
     modules: tuple[str, ...]
     handlers: tuple[str, ...]
     forked_handlers: tuple[str, ...]
@@ -57,6 +59,7 @@ class ChildSetup:
             "kind": "setup",
             "argv": [codec.clip(argument, MAX_TEXT_LENGTH) for argument in sys.argv],
             "jobs": self.jobs,
+            "namespace": self.namespace,
             "first_imports": self.modules,
             "handlers": self.forked_handlers if for_fork_server else self.handlers,
             "context": self.context,
@@ -76,6 +79,7 @@ def build_child_setup(
     *,
     hooks: Hooks,
     queues: Mapping[str, Queue],
+    namespace: str | None,
 ) -> ChildSetup | None:
     """Return the setup for child processes, or `None` if no job or actor can run in one.
 
@@ -100,6 +104,7 @@ def build_child_setup(
     needs_main = needs_main or any(_needs_main(definition, context) for definition in isolated)
     return ChildSetup(
         jobs=names,
+        namespace=namespace,
         modules=(*first_imports, *modules),
         handlers=tuple(_get_job_path(definition) for definition in isolated),
         forked_handlers=tuple(_get_job_path(definition) for definition in isolated if may_fork(definition)),

@@ -649,9 +649,11 @@ class Runtime(DispatchMixin, Dispatcher):
         parent = find_override()
         if parent is None or isinstance(parent, Runtime) or not self.job_names:
             return None
-        if all(parent._has_job(job) for job in self.job_names):
-            return parent
-        return None
+        if not all(parent._has_job(job) for job in self.job_names):
+            return None
+        # The runtimes of other shards have the same jobs.
+        namespace = load_settings(namespace=self._setting_overrides["namespace"]).namespace
+        return parent if getattr(parent, "namespace", None) in (None, namespace) else None
 
     async def _accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         """Run an envelope through dispatch middleware and the policy, and store it."""

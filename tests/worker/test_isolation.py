@@ -26,6 +26,7 @@ from actorjobs._isolation.parent import pool as process_pool
 from actorjobs._isolation.parent import process
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._store.sql.database import LockTimeout
+from actorjobs.testing import JobHarness
 from tests.conftest import MakeRuntime
 from tests.features.test_batches import ended
 from tests.support.processes import children_of, is_alive
@@ -236,6 +237,19 @@ async def test_child_can_open_a_client_but_not_pools(make_runtime: MakeRuntime) 
 async def test_child_dispatches_through_the_application_runtime(runs_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ACTORJOBS_STORE_URL", runs_url)
     async with jobs.app_runtime:
+        assert await (await jobs.through_runtime.dispatch()).result(timeout=60) == [jobs.echo.name] * 2
+
+
+@pytest.mark.long
+async def test_child_does_not_dispatch_the_runs_of_another_shard(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(jobs.through_runtime, jobs.echo, namespace="other-shard"):
+        with pytest.raises(aj.RunFailed, match="NoRuntime"):
+            await (await jobs.through_runtime.dispatch()).result(timeout=60)
+
+
+@pytest.mark.long
+async def test_child_dispatches_through_a_runtime_in_a_harness(sqlite_url: str) -> None:
+    async with JobHarness(jobs.app_runtime, store=sqlite_url):
         assert await (await jobs.through_runtime.dispatch()).result(timeout=60) == [jobs.echo.name] * 2
 
 
