@@ -26,7 +26,7 @@ from actorjobs._isolation.parent import pool as process_pool
 from actorjobs._isolation.parent import process
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._store.sql.database import LockTimeout
-from actorjobs.testing import JobHarness
+from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime
 from tests.features.test_batches import ended
 from tests.support.processes import children_of, is_alive
