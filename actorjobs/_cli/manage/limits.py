@@ -67,7 +67,7 @@ async def pause(runtime: Runtime, key: Key, reason: Reason = None, as_json: Json
 @app.command()
 @with_client
 async def resume(runtime: Runtime, key: Key, as_json: JsonOption = False) -> None:
-    """Resume a paused key. Its other limits still apply."""
+    """Resume a paused key and close its circuit breaker. Its other limits still apply."""
     print_limits([await runtime.limits.resume(key)], as_json)
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, delete, func, or_, select, text, update
+from sqlalchemy import ColumnElement, Connection, and_, delete, func, or_, select, text, update
 
 from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, rule_from_json, rule_to_json
 from actorjobs._jobs.partition_key import PartitionKey, limit_name, limit_value
@@ -145,6 +145,25 @@ class LimitStore(Repository):
         """
         return [usage for usage in compute_usage(connection, self._context, keys, Counter()) if usage.is_full]
 
+    @reads
+    def open_breakers(self, connection: Connection) -> dict[str, int]:
+        """Return the number of due runs for each key whose circuit breaker is open.
+
+        A half-open breaker is included only if it has due runs. Otherwise, it may be idle.
+        """
+        declared = _merge_limits(connection, self._context, ()).declared
+        names = [name for name, rule in declared.items() if rule.breaker is not None]
+        if not names:
+            return {}
+        query = KeyRow.select(limit_keys).where(_has_state(self._context, *names))
+        rows = KeyRow.read_all(connection.execute(query).mappings())
+        pause_ends = {row.name: until for row in rows if (until := Limiter.load(Rule(), row.state).until)}
+        if not pause_ends:
+            return {}
+        due = _count_by_key(connection, self._context, WAITING_SQL)
+        now = self._context.now(connection)
+        return {key: due[key] for key, until in pause_ends.items() if due[key] or from_micros(until) > now}
+
 
 def _lock_setting(connection: Connection, context: StoreContext, key: str) -> LimitSetting:
     """Lock and return an override, creating an empty one if there is none."""
@@ -164,11 +183,16 @@ def _save_setting(connection: Connection, namespace: str, key: str, rule: Rule, 
     connection.execute(statement.filter_by(namespace=namespace, name=key))
 
 
+def _has_state(context: StoreContext, *keys: str) -> ColumnElement[bool]:
+    """Match the rows that store a state for these keys, or for any key with these names."""
+    has_name = (limit_keys.c.name.startswith(f"{key}=", autoescape=True) for key in keys)
+    matches_key = or_(limit_keys.c.name.in_(keys), *has_name)
+    return and_(limit_keys.c.namespace == context.namespace, limit_keys.c.state.is_not(None), matches_key)
+
+
 def _close_breakers(connection: Connection, context: StoreContext, key: str) -> None:
     """Reset the circuit breaker of one key, or of all keys with that name."""
-    matches_key = or_(limit_keys.c.name == key, limit_keys.c.name.startswith(f"{key}=", autoescape=True))
-    conditions = limit_keys.c.namespace == context.namespace, limit_keys.c.state.is_not(None), matches_key
-    query = KeyRow.select(limit_keys).where(*conditions).order_by(limit_keys.c.name).with_for_update()
+    query = KeyRow.select(limit_keys).where(_has_state(context, key)).order_by(limit_keys.c.name).with_for_update()
     rows = KeyRow.read_all(connection.execute(query).mappings())
     limiters = {row.name: Limiter.load(Rule(), row.state) for row in rows}
     for limiter in limiters.values():
