@@ -22,7 +22,7 @@ from typing_extensions import Unpack
 from actorjobs._brokers.notifier import BrokerHandle
 from actorjobs._codec.encryption import Keys
 from actorjobs._compat.asyncio import find_running_loop
-from actorjobs._engine.dispatch import check_envelope
+from actorjobs._engine.dispatch import DispatchPipeline, check_envelope
 from actorjobs._imports import CLIENT_MODULES, WORKER_MODULES, preload
 from actorjobs._isolation.child_guard import forbid_runtime_in_child, is_child
 from actorjobs._jobs.declare.schedule import Schedule
@@ -63,8 +63,10 @@ from actorjobs._support.url_source import load_urls, parse_url_argument
 from actorjobs._support.validation import Tenant
 from actorjobs._tasks import how_to_open, run_on_loop
 from actorjobs.config import Settings, load_settings
-from actorjobs.errors import InvalidOption, NoRuntime, StoreUnavailable, describe
-from actorjobs.telemetry._metrics.instruments import MeterProvider
+from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime, StoreUnavailable, describe
+from actorjobs.telemetry._conventions import EMBEDDED, Destination
+from actorjobs.telemetry._metrics.instruments import MeterProvider, get_meters
+from actorjobs.telemetry._metrics.runs import RunMetrics
 
 if TYPE_CHECKING:
     from actorjobs._admin.api import AdminApi
@@ -661,14 +663,26 @@ class Runtime(DispatchMixin, Dispatcher):
             parent = self._find_parent()
             if parent is not None:
                 return await parent._accept(envelope, tx=tx)
-        return await self._client.pipeline.accept(with_step_key(envelope), tx)
+        return await self._get_pipeline([envelope]).accept(with_step_key(envelope), tx)
 
     async def _accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
         """Store several envelopes atomically."""
         parent = self._find_parent()
         if parent is not None:
             return await parent._accept_many(envelopes, tx=tx)
-        return await self._client.pipeline.accept_many(with_step_keys(envelopes), tx)
+        return await self._get_pipeline(envelopes).accept_many(with_step_keys(envelopes), tx)
+
+    def _get_pipeline(self, envelopes: Sequence[Envelope], *, blocking: bool = False) -> DispatchPipeline:
+        """Return the pipeline for a dispatch, or count it as failed if the runtime cannot open."""
+        try:
+            client = self._blocking_client if blocking else self._client
+        except ActorJobsError as error:
+            if meters := get_meters(self._options.meter_provider):
+                # Loading the broker URL could fail with the same error.
+                metrics = RunMetrics(meters, destination=Destination(system=EMBEDDED, name=str))
+                metrics.record_failed_dispatch(shared_views(envelopes), error, seconds=0.0)
+            raise
+        return client.pipeline
 
     # Administration and introspection
 
@@ -945,15 +959,17 @@ class Runtime(DispatchMixin, Dispatcher):
     def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         """Store an envelope from a thread other than the event loop's."""
         envelope = with_step_key(envelope)
+        pipeline = self._get_pipeline([envelope], blocking=True)
         if tx is None:
             return self.run_sync(lambda: self._accept(envelope))
-        return self._blocking_client.pipeline.accept_in_sync([envelope], tx, run_sync=self.run_sync)[0]
+        return pipeline.accept_in_sync([envelope], tx, run_sync=self.run_sync)[0]
 
     def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
         envelopes = with_step_keys(envelopes)
+        pipeline = self._get_pipeline(envelopes, blocking=True)
         if tx is None:
             return self.run_sync(lambda: self._accept_many(envelopes))
-        return self._blocking_client.pipeline.accept_in_sync(envelopes, tx, run_sync=self.run_sync)
+        return pipeline.accept_in_sync(envelopes, tx, run_sync=self.run_sync)
 
     def _read_sync(self, run_id: str) -> tuple[Run, Sequence[Attempt]]:
         """Return a run and its attempts, from a thread other than the event loop's."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, NoReturn, Self
@@ -32,6 +32,8 @@ from actorjobs._support.url_source import load_urls, parse_url_argument
 from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs.config import load_settings
 from actorjobs.errors import InvalidOption, NoRuntime, StoreRequired
+from actorjobs.telemetry._metrics.instruments import get_meters
+from actorjobs.telemetry._metrics.runs import RunMetrics
 from actorjobs.telemetry._tracing.tracer import Tracer, open_tracing
 
 if TYPE_CHECKING:
@@ -44,6 +46,7 @@ class _Session:
 
     publisher: JobPublisher
     tracer: Tracer
+    metrics: RunMetrics | None
     loop: asyncio.AbstractEventLoop
 
 
@@ -78,6 +81,7 @@ class Producer(DispatchMixin, Dispatcher):
         namespace: str | None = None,
         dispatch_middleware: Sequence[DispatchMiddleware] = (),
         tracer_provider: Any = None,
+        meter_provider: Any = None,
     ) -> None:
         """Create a producer without connecting, which is safe at import time.
 
@@ -90,6 +94,8 @@ class Producer(DispatchMixin, Dispatcher):
                 process, outermost first.
             tracer_provider: The OpenTelemetry tracer provider. Defaults to the global
                 provider.
+            meter_provider: The OpenTelemetry meter provider. Defaults to the global
+                provider.
 
         Raises:
             InvalidOption: `broker` is not a string or a regular function, or
@@ -99,6 +105,7 @@ class Producer(DispatchMixin, Dispatcher):
         self._setting_overrides = {"broker_url": parse_url_argument("broker", broker), "namespace": namespace}
         self._middleware = tuple(dispatch_middleware)
         self._tracer_provider = tracer_provider
+        self._meter_provider = meter_provider
         self._opened: _Session | None = None
 
     def __repr__(self) -> str:
@@ -125,10 +132,11 @@ class Producer(DispatchMixin, Dispatcher):
             raise InvalidOption("This producer is already open. Close it first, or create a second Producer.")
         settings = load_settings(**self._setting_overrides)
         publisher = new_job_publisher(settings)
-        tracer = open_tracing(
-            self._tracer_provider, destination=get_destination(settings), get_definition=lambda _job: None
-        )
-        self._opened = _Session(publisher=publisher, tracer=tracer, loop=portal_loop())
+        destination = get_destination(settings)
+        tracer = open_tracing(self._tracer_provider, destination=destination, get_definition=lambda _job: None)
+        meters = get_meters(self._meter_provider)
+        metrics = None if meters is None else RunMetrics(meters, destination=destination)
+        self._opened = _Session(publisher=publisher, tracer=tracer, metrics=metrics, loop=portal_loop())
         try:
             await publisher.open()
         except BaseException:
@@ -222,9 +230,13 @@ class Producer(DispatchMixin, Dispatcher):
             )
         # Raise now what would otherwise make the worker reject the message.
         to_stored_fields(validate_envelope(envelope, None))
-        with session.tracer.trace_dispatch([envelope]) as [traced]:
+        accepted = Accepted(run_id=envelope.id, existing=False)
+        metrics = session.metrics
+        measure = nullcontext(list[Accepted]()) if metrics is None else metrics.measure_dispatch([envelope])
+        with session.tracer.trace_dispatch([envelope]) as [traced], measure as results:
             await session.publisher.publish(traced.queue, JobMessage.from_envelope(traced, now=datetime.now(UTC)))
-        return Accepted(run_id=envelope.id, existing=False)
+            results.append(accepted)
+        return accepted
 
     async def _accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
         """Reject an atomic dispatch, which RabbitMQ cannot provide."""

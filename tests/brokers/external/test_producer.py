@@ -40,6 +40,7 @@ from tests.integrations.test_asgi import TRACE, TRACEPARENT, make_client
 from tests.support.imports import find_imports
 from tests.support.rabbitmq.proxy import Proxy
 from tests.support.waiting import until
+from tests.telemetry.support.measured import Measured
 
 
 class Name(BaseModel):
@@ -186,6 +187,15 @@ async def test_unknown_queue_is_an_error_for_every_concurrent_dispatch(broker: B
         assert "q.misspelled does not exist" in str(result)
     await echo.dispatch("a")
     assert await broker.depth(broker.work) == 1
+
+
+async def test_dispatches_are_measured(broker: Broker) -> None:
+    measured = Measured()
+    async with broker.producer(meter_provider=measured.provider):
+        await echo.dispatch("a")
+        with pytest.raises(aj.errors.UnknownQueue):
+            await echo.options(queue="misspelled").dispatch("a")
+    assert measured.values("messaging.client.sent.messages", "error.type") == {None: 1, "QueueNotDeclared": 1}
 
 
 async def test_nack_replaces_the_channel_without_failing_other_dispatches(

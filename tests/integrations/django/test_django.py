@@ -116,6 +116,24 @@ def test_unknown_setting_is_reported_with_a_suggestion(tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.slow
+def test_dispatch_is_counted_if_the_store_cannot_open(tmp_path: Path) -> None:
+    script = f"""
+import opentelemetry.metrics
+import actorjobs as aj
+from {HERE}.shop import jobs
+from tests.telemetry.support.measured import Measured
+
+measured = Measured()
+opentelemetry.metrics.set_meter_provider(measured.provider)
+try:
+    jobs.double.dispatch_sync(1)
+except aj.errors.SchemaOutdated:
+    print(measured.values("messaging.client.sent.messages", "error.type"))
+"""
+    assert "{'SchemaOutdated': 1}" in manage(f"sqlite:///{tmp_path}/django.db", "shell", "-c", script)
+
+
 @pytest.mark.long
 def test_data_migration_can_enqueue_on_a_new_database(server_url: str, tmp_path: Path) -> None:
     migrations = tmp_path / "backfill" / "migrations"

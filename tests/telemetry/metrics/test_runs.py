@@ -224,6 +224,30 @@ async def test_failed_dispatch_has_an_error_type(make_runtime: MakeRuntime, meas
     assert measured.values("messaging.client.operation.duration", "error.type") == {None: 1, "IdempotencyConflict": 1}
 
 
+async def test_dispatch_is_counted_while_the_runtime_cannot_open(make_runtime: MakeRuntime, measured: Measured) -> None:
+    def get_url() -> str:
+        raise ConnectionError("The secret manager is down.")
+
+    async with make_runtime(work, store=get_url).when_reachable() as runtime:
+        with pytest.raises(aj.StoreUnavailable):
+            await work.dispatch(Work())
+        with pytest.raises(aj.StoreUnavailable):
+            await runtime.dispatch_many([work.envelope(Work()), work.envelope(Work())])
+        with pytest.raises(aj.StoreUnavailable):
+            await asyncio.to_thread(work.dispatch_sync, Work())
+    assert measured.values("messaging.client.sent.messages", "error.type") == {"StoreUnavailable": 4}
+
+
+async def test_postponed_attempt_has_an_error_type(make_runtime: MakeRuntime, measured: Measured) -> None:
+    async with make_runtime(work, encryption=aj.Keys(aj.Keys.generate())).client():
+        await work.dispatch(Work())
+    async with make_runtime(work):
+        await measured.until(lambda: measured.total("actorjobs.attempt.duration") > 0)
+    assert measured.values("actorjobs.attempt.duration", OUTCOME, "error.type").keys() == {
+        ("snoozed", "EncryptionKeyMissing")
+    }
+
+
 async def test_dispatch_many_is_one_operation(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work).client() as runtime:
         await runtime.dispatch_many([work.envelope(Work(n=n)) for n in range(20)])
