@@ -383,3 +383,128 @@ tests:
     promql_expr_test:
       - { expr: "actorjobs:queue_stuck", eval_time: 20m, exp_samples: [] }
       - { expr: "actorjobs:queue_stuck", eval_time: 30m, exp_samples: [{ labels: "actorjobs:queue_stuck", value: 1 }] }
+
+  # The remaining tests count the minutes for which each alert has fired, which also detects flapping.
+  - name: workers that are blocked or crashing page once, until they recover
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_worker_slots_limit{job="blocked"}', values: 1x200 }
+      - { series: 'actorjobs_worker_slots{job="blocked", actorjobs_slot_state="busy"}', values: 0x10 1x169 0x20 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="blocked", actorjobs_wait_reason="queued"}', values: 0x10 0+60x169 0x20 }
+      - { series: 'actorjobs_worker_loop_lag_seconds_count{job="blocked"}', values: 600+60x10 1200x169 1260+60x20 }
+      # Each process completes some attempts and rescues the runs of its predecessor.
+      - { series: 'actorjobs_worker_slots_limit{job="crashing"}', values: 1x200 }
+      - series: actorjobs_worker_loop_lag_seconds_count{job="crashing"}
+        values: &restarts 600+60x10 30 90 30 90 30 90 30 90 30 90 30 90 30 90 30 90 30 90 30+60x180
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="crashing", actorjobs_attempt_outcome="succeeded"}', values: 0+1x200 }
+      - { series: 'actorjobs_leases_lost_total{job="crashing"}', values: 0x10 1x17 0x180 }
+      - { series: 'actorjobs_worker_slots_limit{job="recycled"}', values: 1x200 }
+      - { series: 'actorjobs_worker_loop_lag_seconds_count{job="recycled"}', values: *restarts }
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="recycled", actorjobs_attempt_outcome="succeeded"}', values: 0+1x200 }
+      - { series: 'actorjobs_worker_slots_limit{job="one blocked", instance="a"}', values: 1x200 }
+      - { series: 'actorjobs_worker_slots_limit{job="one blocked", instance="b"}', values: 1x200 }
+      - { series: 'actorjobs_worker_loop_lag_seconds_count{job="one blocked", instance="a"}', values: 600x200 }
+      - { series: 'actorjobs_worker_loop_lag_seconds_count{job="one blocked", instance="b"}', values: 600+60x200 }
+      - { series: 'actorjobs_worker_slots_limit{job="restarted"}', values: 1x10 stale _x3 1x190 }
+      - { series: 'actorjobs_worker_loop_lag_seconds_count{job="restarted"}', values: 600+60x10 stale _x3 1+60x190 }
+    promql_expr_test:
+      - expr: &paged_minutes count_over_time(ALERTS{alertstate="firing", severity="page"}[1d])
+        eval_time: 200m
+        exp_samples:
+          - { labels: '{alertname="ActorjobsNoWorkers", alertstate="firing", severity="page", job="blocked"}', value: 163 }
+          - { labels: '{alertname="ActorjobsNoWorkers", alertstate="firing", severity="page", job="crashing"}', value: 14 }
+      - expr: &firing count by (job, alertname) (ALERTS{alertstate="firing", severity="page"})
+        eval_time: 19m
+        exp_samples:
+          - { labels: '{alertname="ActorjobsNoWorkers", job="blocked"}', value: 1 }
+          - { labels: '{alertname="ActorjobsNoWorkers", job="crashing"}', value: 1 }
+
+  - name: failing dispatches page until one succeeds, however rare they are
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_worker_slots_limit{job="workers"}', values: 1x200 }
+      - { series: 'messaging_client_sent_messages_total{job="busy"}', values: 0+9x10 90x169 99+9x20 }
+      - { series: 'messaging_client_sent_messages_total{job="busy", error_type="LockTimeout"}', values: _x11 9+9x169 1530x20 }
+      # The process that recovers has another address, and each of its counters is first scraped at 1.
+      - { series: 'messaging_client_sent_messages_total{job="rare", instance="a", error_type="PublishNacked"}', values: _x11 1x7 2x59 3x59 stale }
+      - { series: 'messaging_client_sent_messages_total{job="rare", instance="b"}', values: _x181 1x20 }
+      - { series: 'messaging_client_sent_messages_total{job="brief", error_type="StoreUnavailable"}', values: _x11 9 18 27x190 }
+      - { series: 'messaging_client_sent_messages_total{job="partial"}', values: 0+1x200 }
+      - { series: 'messaging_client_sent_messages_total{job="partial", error_type="StoreUnavailable"}', values: 0+9x200 }
+      - { series: 'messaging_client_sent_messages_total{job="refused", error_type="DuplicateRun"}', values: 0+9x200 }
+    promql_expr_test:
+      - expr: *paged_minutes
+        eval_time: 200m
+        exp_samples:
+          - { labels: '{alertname="ActorjobsDispatchFailing", alertstate="firing", severity="page", job="busy"}', value: 164 }
+          - { labels: '{alertname="ActorjobsDispatchFailing", alertstate="firing", severity="page", job="rare"}', value: 162 }
+      - expr: *firing
+        eval_time: 19m
+        exp_samples:
+          - { labels: '{alertname="ActorjobsDispatchFailing", job="busy"}', value: 1 }
+          - { labels: '{alertname="ActorjobsDispatchFailing", job="rare"}', value: 1 }
+
+  - name: an outage excludes the dispatches of a service without workers, but not those of another shard
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_worker_slots_limit{job="shard-a"}', values: 1x60 }
+      - { series: 'actorjobs_worker_errors{job="shard-a", actorjobs_worker_component="lease"}', values: 0x11 1x28 0x20 }
+      - { series: 'messaging_client_sent_messages_total{job="shard-a", error_type="StoreUnavailable"}', values: &outage 0x10 1+1x31 32x20 }
+      - { series: 'messaging_client_sent_messages_total{job="web", error_type="StoreUnavailable"}', values: *outage }
+      - { series: 'actorjobs_worker_slots_limit{job="shard-b"}', values: 1x60 }
+      - { series: 'messaging_client_sent_messages_total{job="shard-b", error_type="SchemaOutdated"}', values: 0x10 1+1x50 }
+    promql_expr_test:
+      - expr: *paged_minutes
+        eval_time: 60m
+        exp_samples:
+          - { labels: '{alertname="ActorjobsDatabaseUnreachable", alertstate="firing", severity="page", job="shard-a"}', value: 27 }
+          - { labels: '{alertname="ActorjobsDispatchFailing", alertstate="firing", severity="page", job="shard-b"}', value: 45 }
+
+  - name: workers that exit before they report an outage page once, although dispatches fail
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_worker_slots_limit{job="workers"}', values: 1x10 stale }
+      - { series: 'messaging_client_sent_messages_total{job="web", error_type="StoreUnavailable"}', values: 0x10 1+1x120 }
+    promql_expr_test:
+      - expr: *paged_minutes
+        eval_time: 120m
+        exp_samples:
+          - { labels: '{alertname="ActorjobsNoWorkers", alertstate="firing", severity="page", job="workers"}', value: 104 }
+
+  - name: a retired environment does not hide failing dispatches
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_worker_slots_limit{job="retired"}', values: 1 stale }
+      - { series: 'messaging_client_sent_messages_total{job="web", error_type="StoreUnavailable"}', values: 0x30 1+1x10 }
+    alert_rule_test:
+      - { eval_time: 30m, alertname: ActorjobsDispatchFailing, exp_alerts: [] }
+      - eval_time: 40m
+        alertname: ActorjobsDispatchFailing
+        exp_alerts:
+          - exp_labels: { severity: page, job: web }
+            exp_annotations:
+              summary: Every dispatch fails with a store, schema, or broker error
+              action: Run `actorjobs doctor` with the settings of the service that dispatches, and check its log.
+
+  - name: a job whose attempts only fail raises a ticket until one succeeds, however rare its probes are
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="rare", actorjobs_attempt_outcome="succeeded"}', values: &recovery 0+9x10 90x79 99+9x20 }
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="rare", error_type="OSError"}', values: _x10 10x19 11x19 12x19 13x40 }
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="no probe", actorjobs_attempt_outcome="succeeded"}', values: *recovery }
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="no probe", error_type="OSError"}', values: _x10 10x100 }
+      - { series: 'actorjobs_retries_total{job="no probe"}', values: 0x9 10x100 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="no probe", actorjobs_wait_reason="limited"}', values: 0x9 0+60x80 0x20 }
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="recovered", actorjobs_attempt_outcome="succeeded"}', values: _x10 10x100 }
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="recovered", error_type="OSError"}', values: _x10 10x100 }
+      - { series: 'actorjobs_retries_total{job="recovered"}', values: 0x9 10x100 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="recovered", actorjobs_wait_reason="limited"}', values: 3600x110 }
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="flaky", actorjobs_attempt_outcome="succeeded"}', values: 0+1x110 }
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="flaky", error_type="OSError"}', values: 0+9x110 }
+    promql_expr_test:
+      - expr: sum by (job) (count_over_time(ALERTS{alertname="ActorjobsJobFailing", alertstate="firing"}[1d]))
+        eval_time: 110m
+        exp_samples: [{ labels: '{job="rare"}', value: 56 }, { labels: '{job="no probe"}', value: 60 }]
+      - expr: count(ALERTS{alertname="ActorjobsJobFailing", alertstate="firing"})
+        eval_time: 39m
+        exp_samples: [{ labels: "{}", value: 2 }]

@@ -35,7 +35,10 @@ pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.server("victoria
 WAIT_SECONDS = 400
 UNEXERCISED = {"actorjobs_settles_stale_total", "actorjobs_leases_lost_total", "actorjobs_observations_dropped_total"}
 """Counters that stay at 0, because the workload does not trigger them."""
-INCIDENT_SELECTOR = re.compile(r'^actorjobs:\w+_(failing|unreachable|stuck|alarm)|component=~?"(lease|queue|broker)')
+INCIDENT_SELECTOR = re.compile(
+    r"^actorjobs:(\w+_(failing|unreachable|stuck|alarm|stopped)|dispatch_failed|no_workers|outage)"
+    r'|component=~?"(lease|queue|broker)|SchemaOutdated'
+)
 """Matches the selectors that have no data while the workers are healthy."""
 
 

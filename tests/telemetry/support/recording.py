@@ -21,6 +21,7 @@ Series = tuple[str, frozenset[tuple[str, str]]]
 Scrape = dict[Series, float]
 
 AGE = "actorjobs_queue_oldest_age_seconds"
+LAG_SAMPLES = "actorjobs_worker_loop_lag_seconds_count"
 
 
 @dataclass
@@ -37,11 +38,12 @@ class Process:
         if not self.runtime.is_open:
             return {}
         return {
-            (sample.name, frozenset((sample.labels | self.labels).items())): sample.value
+            (sample.name, _drop_empty(sample.labels | self.labels)): sample.value
             for family in cast("Any", self.reader)._collector.collect()
             for sample in family.samples
+            if sample.name.startswith(("actorjobs_", "messaging_client_sent_"))
             # The event loop's lag depends on the machine.
-            if sample.name.startswith("actorjobs_") and "loop_lag" not in sample.name
+            and ("loop_lag" not in sample.name or sample.name == LAG_SAMPLES)
         }
 
 
@@ -57,6 +59,8 @@ class Recording:
     minutes: list[Scrape] = field(default_factory=list[Scrape])
     gate: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(0))
     """The application context. Each release lets one handler finish."""
+    blocked: set[str] = field(default_factory=set[str])
+    """The instances whose event loops take no more samples. All processes share the test's loop."""
     _previous: Scrape = field(default_factory=Scrape)
 
     async def start(self, *, job: str = "production", client: bool = False, **options: Any) -> Process:
@@ -100,6 +104,9 @@ class Recording:
             for series, value in scrape.items():
                 if series[0] == AGE and value:
                     values[series] = 60 * minute
+                elif series[0] == LAG_SAMPLES:
+                    is_blocked = dict(series[1])["instance"] in self.blocked
+                    values[series] = last.get(series, 0) + (0 if is_blocked else 60)
                 elif series[0].endswith(("_total", "_bucket", "_count", "_sum")):
                     values[series] = last.get(series, 0) + value - self._previous.get(series, 0)
             self.minutes.append(values)
@@ -119,11 +126,17 @@ class Recording:
             yield {"series": name + format_labels(labels), "values": " ".join(values)}
             if series in self.minutes[0]:
                 labels["job"] = "staging"
-                yield {"series": name + format_labels(labels), "values": f"{values[0]}+0x{len(values)}"}
+                step = 60 if name == LAG_SAMPLES else 0
+                yield {"series": name + format_labels(labels), "values": f"{values[0]}+{step}x{len(values)}"}
 
 
 def format_labels(labels: dict[str, str]) -> str:
     return "{" + ",".join(f'{name}="{value}"' for name, value in labels.items() if value) + "}"
+
+
+def _drop_empty(labels: dict[str, str]) -> frozenset[tuple[str, str]]:
+    """Return a series's identity. The exporter adds an empty label once another series of the metric has it."""
+    return frozenset((name, value) for name, value in labels.items() if value)
 
 
 def _count_positive(scrape: Scrape, metric: str, *label_values: str) -> int:
