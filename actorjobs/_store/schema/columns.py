@@ -110,6 +110,8 @@ class SchemaAdapter:
 
     A capacity of `None` means the size in the type's parentheses.
     """
+    database_name = "''"
+    """An expression for the name of the session's database on its server."""
     has_uuid_type = False
     """Whether the database has a UUID type, whose parameters are strings."""
     id_text = ""
