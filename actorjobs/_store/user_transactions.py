@@ -259,9 +259,10 @@ class UserTransactions:
 
     def _describe_mismatch(self, actual: str) -> str:
         store = _describe(self.identity, self._context.database.redacted_url)
+        setting = "ACTORJOBS_STORE_URL" if self._read_external is None else "the store"
         return (
             f"Expected tx= to be a transaction on the store's database ({store}), got a transaction on {actual}. "
-            "Set ACTORJOBS_STORE_URL to your application's database. If the databases are meant to differ, "
+            f"Set {setting} to your application's database. If the databases are meant to differ, "
             "dispatch after your commit, with an idempotency key instead of tx=."
         )
 
