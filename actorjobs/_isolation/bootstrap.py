@@ -31,7 +31,7 @@ class ChildSetup:
 
     Attributes:
         jobs: The names of all jobs registered with the runtime.
-        namespace: The worker's namespace, or `None` if a test harness has replaced it.
+        namespace: The runtime's declared namespace, or `None` in a test harness.
         modules: The modules to import before the handlers.
         handlers: The import paths of the isolated handlers.
         forked_handlers: The subset of `handlers` that may run in a forked child.

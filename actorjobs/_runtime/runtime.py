@@ -243,6 +243,7 @@ class Runtime(DispatchMixin, Dispatcher):
             middleware=tuple(middleware), dispatch_middleware=tuple(dispatch_middleware), observers=tuple(observers)
         )
         self._options = SessionOptions(
+            declared_namespace=namespace or "",
             registry=self._registry,
             clock=clock or SystemClock(),
             random=random or SystemRandom(),  # Forked processes would share the state of a seeded generator.
@@ -654,8 +655,7 @@ class Runtime(DispatchMixin, Dispatcher):
         if not all(parent._has_job(job) for job in self.job_names):
             return None
         # The runtimes of other shards have the same jobs.
-        namespace = load_settings(namespace=self._setting_overrides["namespace"]).namespace
-        return parent if getattr(parent, "namespace", None) in (None, namespace) else None
+        return parent if getattr(parent, "namespace", None) in (None, self._options.declared_namespace) else None
 
     async def _accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         """Run an envelope through dispatch middleware and the policy, and store it."""

@@ -49,7 +49,7 @@ The general path either avoids these errors or explains them.
 """
 
 
-class WrongDatabase(InvalidOption):
+class _WrongDatabase(InvalidOption):
     """A transaction's database does not have the store's identity. Nothing was written."""
 
 
@@ -88,10 +88,11 @@ class UserTransactions:
 
     async def run(self, tx: Transaction, work: Callable[[Connection], T], *, fast_path: FastPath[T] | None = None) -> T:
         """Run `work` in the transaction, on the event loop, unless `fast_path` succeeds."""
-        with suppress(WrongDatabase):
+        with suppress(_WrongDatabase):
             return await self._run_once(tx, work, fast_path)
         self._update_identity(await self._context.database.read(read_identity))
-        return await self._run_once(tx, work, fast_path)
+        with _refuse_wrong_database():
+            return await self._run_once(tx, work, fast_path)
 
     def run_sync(
         self,
@@ -102,13 +103,14 @@ class UserTransactions:
         atomic: Atomic = nullcontext,
     ) -> T:
         """Run `work` inside `atomic`, in the calling thread, unless `fast_path` succeeds."""
-        with suppress(WrongDatabase):
+        with suppress(_WrongDatabase):
             return self._run_once_sync(tx, work, fast_path, atomic)
         if self._read_external is not None:
             self._update_identity(self._read_external())
         elif self._loop is not None and self._loop is not find_running_loop():  # A blocked loop cannot read it.
             self._update_identity(run_on_loop(self._loop, partial(self._context.database.read, read_identity)))
-        return self._run_once_sync(tx, work, fast_path, atomic)
+        with _refuse_wrong_database():
+            return self._run_once_sync(tx, work, fast_path, atomic)
 
     def _update_identity(self, current: Identity) -> None:
         if current == self.identity:
@@ -255,7 +257,7 @@ class UserTransactions:
 
     def _check_identity(self, actual: Identity, url: str | None = None) -> None:
         if actual != self.identity:
-            raise WrongDatabase(self._describe_mismatch(f"another database or schema ({_describe(actual, url)})"))
+            raise _WrongDatabase(self._describe_mismatch(f"another database or schema ({_describe(actual, url)})"))
 
     def _describe_mismatch(self, actual: str) -> str:
         store = _describe(self.identity, self._context.database.redacted_url)
@@ -273,6 +275,15 @@ class TransactionalRepository(Repository):
     def __init__(self, context: StoreContext, user_transactions: UserTransactions) -> None:
         super().__init__(context)
         self._user_transactions = user_transactions
+
+
+@contextmanager
+def _refuse_wrong_database() -> Generator[None]:
+    """Raise the public error type, which stored errors and metrics record by name."""
+    try:
+        yield
+    except _WrongDatabase as error:
+        raise InvalidOption(str(error)) from None
 
 
 def _describe(identity: Identity | None, url: str | None) -> str:

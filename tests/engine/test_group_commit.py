@@ -282,12 +282,11 @@ class TestDispatches:
         keys = [[item.idempotency_key for item in group] for group in writes.inserts.groups]
         assert keys == [["b", "c", "a", None], [None]]
 
-    async def test_job_messages_share_a_group_whether_or_not_they_have_keys(self, writes: Writer) -> None:
-        envelopes = [
-            ReceivedEnvelope(**dict(envelope(idempotency_key=key)), body_digest="") for key in ("b", None, "a")
-        ]
+    async def test_job_messages_share_one_group_per_queue_with_or_without_keys(self, writes: Writer) -> None:
+        fields = [{"idempotency_key": "b"}, {}, {"idempotency_key": "a"}, {"queue": "other"}]
+        envelopes = [ReceivedEnvelope(**dict(envelope(**values)), body_digest="") for values in fields]
         await asyncio.gather(*map(writes.writer.accept, envelopes))
-        assert writes.inserts.groups == [envelopes]
+        assert writes.inserts.groups == [envelopes[:3], envelopes[3:]]
 
     async def test_only_committed_runs_are_announced(self, writes: Writer) -> None:
         good = envelope()

@@ -89,8 +89,9 @@ async def test_transaction_on_a_copy_is_refused(databases: tuple[str, str]) -> N
     async with aj.Runtime(store=copy, jobs=[mail]).client():
         for dispatch in KINDS:
             message = f"database \\('{name_of(copy)}'.* \\('{name_of(original)}'.* idempotency key instead of tx="
-            with pytest.raises(aj.InvalidOption, match=message):
+            with pytest.raises(aj.InvalidOption, match=message) as raised:
                 await dispatch(original)
+            assert raised.type is aj.InvalidOption
             await dispatch(copy)
     assert (await count_runs(original), await count_runs(copy)) == (0, len(KINDS))
 
