@@ -419,6 +419,46 @@ tests:
           - { labels: '{alertname="ActorjobsNoWorkers", job="blocked"}', value: 1 }
           - { labels: '{alertname="ActorjobsNoWorkers", job="crashing"}', value: 1 }
 
+  - name: slow crash loops page once, but a single crash and a poison run do not
+    interval: 1m
+    input_series:
+      # Each worker lives for 3 minutes, and rescues one run.
+      - { series: 'actorjobs_worker_slots_limit{job="crashing"}', values: 1x60 }
+      - series: actorjobs_worker_loop_lag_seconds_count{job="crashing"}
+        values: &slow_restarts 600+60x9 30+60x2 30+60x2 30+60x2 30+60x2 30+60x2 30+60x2 30+60x32
+      - { series: 'actorjobs_leases_lost_total{job="crashing"}', values: &rescues 0x9 1x50 }
+      - { series: 'actorjobs_worker_slots{job="crashing", actorjobs_slot_state="busy"}', values: 0x9 1x18 0x31 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="crashing", actorjobs_wait_reason="queued"}', values: 0x9 240+60x18 0x31 }
+      - { series: 'actorjobs_worker_slots_limit{job="freezing"}', values: 1x60 }
+      - series: actorjobs_worker_loop_lag_seconds_count{job="freezing"}
+        values: 600+60x7 30 90 150x5 30 90 150x5 30 90 150x5 30+60x28
+      - { series: 'actorjobs_worker_slots_limit{job="succeeding"}', values: 1x60 }
+      - { series: 'actorjobs_worker_loop_lag_seconds_count{job="succeeding"}', values: *slow_restarts }
+      - { series: 'actorjobs_leases_lost_total{job="succeeding"}', values: *rescues }
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="succeeding", actorjobs_attempt_outcome="succeeded"}', values: 0+1x60 }
+      - { series: 'actorjobs_worker_slots_limit{job="redeployed"}', values: 1x60 }
+      - { series: 'actorjobs_worker_loop_lag_seconds_count{job="redeployed"}', values: *slow_restarts }
+      - { series: 'actorjobs_worker_slots_limit{job="one crash"}', values: 1x60 }
+      - { series: 'actorjobs_worker_loop_lag_seconds_count{job="one crash"}', values: 600+60x9 30+60x50 }
+      - { series: 'actorjobs_leases_lost_total{job="one crash"}', values: *rescues }
+      - { series: 'actorjobs_worker_slots_limit{job="poison"}', values: 1x60 }
+      - { series: 'actorjobs_worker_loop_lag_seconds_count{job="poison"}', values: 600+60x9 30 40 30+60x5 30+60x42 }
+      - { series: 'actorjobs_leases_lost_total{job="poison"}', values: *rescues }
+      - { series: 'actorjobs_worker_slots_limit{job="slow poison"}', values: 1x60 }
+      - { series: 'actorjobs_worker_loop_lag_seconds_count{job="slow poison"}', values: 600+60x9 30+60x2 30+60x2 30+60x7 30+60x36 }
+      - { series: 'actorjobs_leases_lost_total{job="slow poison"}', values: *rescues }
+    promql_expr_test:
+      - expr: *paged_minutes
+        eval_time: 60m
+        exp_samples:
+          - { labels: '{alertname="ActorjobsNoWorkers", alertstate="firing", severity="page", job="crashing"}', value: 13 }
+          - { labels: '{alertname="ActorjobsNoWorkers", alertstate="firing", severity="page", job="freezing"}', value: 16 }
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="ActorjobsNoWorkers", job="crashing"}', value: 1 }
+          - { labels: '{alertname="ActorjobsNoWorkers", job="freezing"}', value: 1 }
+
   - name: failing dispatches page until one succeeds, however rare they are
     interval: 1m
     input_series:
@@ -471,10 +511,23 @@ tests:
         exp_samples:
           - { labels: '{alertname="ActorjobsNoWorkers", alertstate="firing", severity="page", job="workers"}', value: 104 }
 
-  - name: a retired environment does not hide failing dispatches
+  - name: restarts and outages that do not page do not hide failing dispatches
     interval: 1m
     input_series:
-      - { series: 'actorjobs_worker_slots_limit{job="retired"}', values: 1 stale }
+      - { series: 'actorjobs_worker_slots_limit{job="staging"}', values: 1x30 }
+      - { series: 'actorjobs_worker_loop_lag_seconds_count{job="staging"}', values: 600+60x11 5+60x5 5+60x5 5+60x6 }
+      - { series: 'actorjobs_worker_errors{job="staging", actorjobs_worker_component="lease"}', values: 0x14 1 0x14 }
+      - { series: 'messaging_client_sent_messages_total{job="web", error_type="StoreUnavailable"}', values: 0x10 1+1x19 }
+    promql_expr_test:
+      - expr: *paged_minutes
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="ActorjobsDispatchFailing", alertstate="firing", severity="page", job="web"}', value: 15 }
+
+  - name: a stopped environment does not hide failing dispatches
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_worker_slots_limit{job="staging"}', values: 1x20 stale }
       - { series: 'messaging_client_sent_messages_total{job="web", error_type="StoreUnavailable"}', values: 0x30 1+1x10 }
     alert_rule_test:
       - { eval_time: 30m, alertname: ActorjobsDispatchFailing, exp_alerts: [] }
@@ -508,3 +561,18 @@ tests:
       - expr: count(ALERTS{alertname="ActorjobsJobFailing", alertstate="firing"})
         eval_time: 39m
         exp_samples: [{ labels: "{}", value: 2 }]
+
+  - name: suspensions hide a durable job's failures only while the failures do not outnumber them
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="failing", actorjobs_attempt_outcome="suspended"}', values: 0+1x60 }
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="failing", error_type="OSError"}', values: _x10 3+3x50 }
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="polling", actorjobs_attempt_outcome="suspended"}', values: 0+1x60 }
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="polling", error_type="OSError"}', values: _x10 1x9 3x9 4x9 7x20 }
+      # Each step fails once, and the run sleeps after the retry.
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="retried", actorjobs_attempt_outcome="suspended"}', values: 1x9 2x19 3x19 4x10 }
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="retried", error_type="OSError"}', values: _x10 1x19 2x19 3x10 }
+    promql_expr_test:
+      - expr: sum by (job) (count_over_time(ALERTS{alertname="ActorjobsJobFailing", alertstate="firing"}[1d]))
+        eval_time: 60m
+        exp_samples: [{ labels: '{job="failing"}', value: 34 }]

@@ -48,7 +48,7 @@ def check(expression: str, recorded: frozenset[str] = frozenset()) -> None:
     labels: set[str] = set()
     assert vector_selectors, f"no metric in {expression}"
     for selector in vector_selectors:
-        if selector.name in recorded:
+        if selector.name in recorded or selector.name == "ALERTS":
             labels |= {label(name) for metric in METRICS for name in metric.attributes} | BUILTIN_LABELS
             continue
         if selector.name is None:  # A name pattern selects all metrics.
