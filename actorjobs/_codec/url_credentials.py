@@ -8,6 +8,8 @@ from typing import Final
 REDACTED: Final = "••••••"
 CREDENTIAL_NAMES: Final = r"passw|pwd|secret|token|api_?key"
 """A pattern for the words that mark the value in `name=value` as a credential."""
+COUNT_NAME: Final = r"(?:\w*_)?tokens"
+"""A pattern for the names under which a number is a token count, not a credential."""
 
 _PASSWORD: Final = re.compile(r"(://[^\s/@:]{0,256}:)[^\s/@]++@")
 _QUERY_PARAMETER: Final = re.compile(
@@ -15,6 +17,7 @@ _QUERY_PARAMETER: Final = re.compile(
     (
         (?:[?#;]|&(?:amp;)?)
         (?=[\w.\[\]%-]*?(?:{CREDENTIAL_NAMES}|(?:api|access)[_-]?key|signature|credential) | (?:key|sig|auth)=)
+        (?!{COUNT_NAME}=\d++(?![^\s&"'<>]))
         [\w.\[\]%-]++=
     )
     (?!\{{)  # a placeholder in a line of source code

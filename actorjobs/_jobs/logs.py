@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, cast
 import orjson
 
 from actorjobs._codec import clip
-from actorjobs._codec.redaction import REDACTED, is_secret_name
+from actorjobs._codec.redaction import REDACTED, is_secret_field
 from actorjobs.errors import InvalidOption, describe
 
 JOB_LOGGER: Final = "actorjobs.job"
@@ -104,7 +104,7 @@ def _format(record: logging.LogRecord) -> tuple[str, str]:
     if error and not traceback:
         traceback = _formatter.formatException(get_exc_info(error))
     pairs = (
-        f"{name}={REDACTED if is_secret_name(name) else repr(_redact_nested(value))}"
+        f"{name}={REDACTED if is_secret_field(name, value) else repr(_redact_nested(value))}"
         for name, value in fields.items()
         if not name.startswith("_")
     )
@@ -115,7 +115,7 @@ def _redact_nested(value: Any) -> Any:
     """Redact the items with secret names in nested containers, such as HTTP headers."""
     if isinstance(value, Mapping):
         items = cast("Mapping[object, Any]", value).items()
-        return {key: REDACTED if is_secret_name(str(key)) else _redact_nested(item) for key, item in items}
+        return {key: REDACTED if is_secret_field(str(key), item) else _redact_nested(item) for key, item in items}
     if type(value) in (list, tuple):
         return type(value)(map(_redact_nested, value))
     return value

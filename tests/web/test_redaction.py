@@ -80,6 +80,29 @@ def test_short_secrets_are_redacted_as_whole_tokens(secret: object, text: str, e
         assert redacted.stack == f"ValueError: {redacted.message}\n"
 
 
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("max_tokens=16384 is too large. Requested tokens: 12000.", None),
+        ("Usage(tokens=1.5) {'INPUT_TOKENS': 12, \"tokens\": 7} tokens != 3", None),
+        ("https://example.org/?max_tokens=100&page=2", None),
+        ("token=1234 tokens=12ab auth_tokens='1234' apitokens=1234", "token=# tokens=# auth_tokens=# apitokens=#"),
+        ("https://example.org/?tokens=12ab&token=12", "https://example.org/?tokens=#&token=#"),
+        ("pin_tokens=739 tokens=4711", "pin_tokens=# tokens=#"),
+    ],
+)
+def test_token_counts_in_text_are_not_secret(text: str, expected: str | None) -> None:
+    redactor = Redactor(frozenset({"pin_tokens"}), {"tokens": "4711"})
+    assert redactor.text(text) == redactor.content(text) == (expected or text).replace("#", REDACTED)
+
+
+def test_only_unmarked_numbers_named_tokens_are_counts() -> None:
+    counts = {"tokens": 12000, "max_tokens": 0.5}
+    secrets = {"token": 1234, "auth_tokens": "abcd", "refresh_tokens": [1], "pin_tokens": 739}
+    redactor = Redactor(frozenset({"pin_tokens"}), counts | secrets)
+    assert redactor.content(counts | secrets) == counts | dict.fromkeys(secrets, REDACTED)
+
+
 def test_short_secrets_leave_line_numbers_and_source_code_alone() -> None:
     frame = '  File "shop.py", line 12, in pay\n    charge(months=12)\n'
     assert Redactor(frozenset({"pin"}), {"pin": 12}).text(f"{frame}KeyError: 12") == f"{frame}KeyError: {REDACTED}"

@@ -12,7 +12,7 @@ import orjson
 
 from actorjobs._admin.diagnostics.explain import Explanation
 from actorjobs._admin.operators.redaction import MAX_SHOWN_RECORDS, JournalView, RedactorRegistry
-from actorjobs._codec.redaction import OTHER_JSON_FIELDS, REDACTED, UNKNOWN, Redactor, is_secret_name
+from actorjobs._codec.redaction import OTHER_JSON_FIELDS, REDACTED, UNKNOWN, Redactor, is_secret_field
 from actorjobs._model.journal import MessageRecord, StepRecord
 from actorjobs._model.run import ErrorInfo, Run, RunState
 from actorjobs._model.streams import StreamEntry, join_fields, join_text, without_retracted
@@ -211,7 +211,7 @@ def strip_secret_defaults(schema: Any, secret_fields: frozenset[str]) -> Any:
     if isinstance(keywords.get("properties"), Mapping):
         properties: dict[str, Any] = dict(keywords["properties"])
         for name, subschema in keywords["properties"].items():
-            if name in secret_fields or is_secret_name(name):
+            if name in secret_fields or is_secret_field(name, value_at(subschema, "default")):
                 properties[name] = {key: item for key, item in subschema.items() if key not in ("default", "examples")}
         keywords["properties"] = properties
     return {key: strip_secret_defaults(value, secret_fields) for key, value in keywords.items()}
