@@ -1029,6 +1029,21 @@ class Runtime(DispatchMixin, Dispatcher):
         )
 
 
+async def declare_schedules(runtime: Runtime) -> None:
+    """Store the schedules ahead of `embed_worker`, which does so itself after an outage."""
+    session = runtime._opened  # pyright: ignore[reportPrivateUsage]
+    if runtime.is_open and session is not None and session.worker is None:  # A harness has started its worker.
+        with suppress(StoreUnavailable):
+            await session.declare_schedules(runtime.startup_errors)
+
+
+async def flush_observers(runtime: Runtime) -> None:
+    """Wait briefly for the observers to process the pending observations."""
+    session = runtime._opened  # pyright: ignore[reportPrivateUsage]
+    if runtime.is_open and session is not None:
+        await session.flush_observers()
+
+
 def embed_worker(runtime: Runtime) -> AbstractAsyncContextManager[None]:
     """Run a worker for part of a `when_reachable()` block, and leave the client open.
 

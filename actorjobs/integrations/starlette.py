@@ -28,7 +28,7 @@ except ModuleNotFoundError as missing:
 
 from actorjobs._jobs.tenant import marking_anonymous, request_tenant, tenant
 from actorjobs._runtime.external.producer import Producer
-from actorjobs._runtime.runtime import Runtime, embed_worker
+from actorjobs._runtime.runtime import Runtime, declare_schedules, embed_worker, flush_observers
 from actorjobs._support.validation import with_usage
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations._tenants import RESOLVE_USAGE, Resolve, check_resolver, resolve_tenant
@@ -52,7 +52,8 @@ def lifespan(runtime: Runtime | Producer, app_lifespan: Lifespan[A] | None = Non
 
     The runtime opens, `app_lifespan` starts, and then the embedded worker starts, if
     any. They stop in reverse order. On shutdown, the server waits until running
-    handlers finish or their runs are released.
+    handlers finish or their runs are released. With `embed`, the declared schedules are
+    stored before `app_lifespan` starts. Observers catch up before it stops.
 
     Args:
         runtime: The runtime to open, or a `Producer`.
@@ -72,11 +73,15 @@ def lifespan(runtime: Runtime | Producer, app_lifespan: Lifespan[A] | None = Non
                 await stack.enter_async_context(runtime.when_reachable(embed=embed))  # This rejects `embed=True`.
             else:
                 await stack.enter_async_context(runtime.when_reachable())
+                if embed:
+                    await declare_schedules(runtime)
             state = None
             if app_lifespan is not None:
                 state = await stack.enter_async_context(app_lifespan(app))
-            if embed and not isinstance(runtime, Producer):
-                await stack.enter_async_context(embed_worker(runtime))
+            if not isinstance(runtime, Producer):
+                stack.push_async_callback(flush_observers, runtime)
+                if embed:
+                    await stack.enter_async_context(embed_worker(runtime))
             yield state or {}
 
     return open_runtime

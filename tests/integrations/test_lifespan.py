@@ -7,12 +7,14 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final
+from unittest.mock import patch
 from urllib.parse import urlsplit
 
 import pytest
 from starlette.applications import Starlette
 
 import actorjobs as aj
+from actorjobs._engine.observers import Observers
 from actorjobs._runtime.internals import get_session
 from actorjobs._store.engine.workers import Workers
 from actorjobs.integrations.starlette import lifespan
@@ -111,6 +113,53 @@ async def test_worker_runs_between_startup_and_shutdown_which_can_both_dispatch(
     async with host.runtime.client():
         assert [run.state for run in await host.runtime.runs.list(job="host:linger")] == ["succeeded"] * 2
         assert (await host.runtime.runs.list(job="host:ping"))[0].state == "queued"
+
+
+@pytest.mark.parametrize("hook", ["lifespan", "context"])
+async def test_startup_code_sees_the_schedules_of_its_release(make_runtime: MakeRuntime, hook: str) -> None:
+    async def deploy(cron: str) -> list[str | None]:
+        seen: list[str | None] = []
+
+        @asynccontextmanager
+        async def start(_app: object = None) -> AsyncGenerator[None]:
+            seen.extend(schedule.cron for schedule in await runtime.schedules.list())
+            yield
+
+        schedule = aj.Schedule("ping", job=ping, cron=cron)
+        runtime = make_runtime(ping, schedules=[schedule], context=start if hook == "context" else None)
+        async with runtime if hook == "context" else lifespan(runtime, start, embed=True)(Starlette()):
+            return seen
+
+    assert [await deploy(cron) for cron in ("0 0 1 1 *", "0 0 2 1 *")] == [["0 0 1 1 *"], ["0 0 2 1 *"]]
+
+
+@pytest.mark.parametrize("hook", ["client lifespan", "embedded lifespan", "context"])
+async def test_observers_finish_before_the_shutdown_code(make_runtime: MakeRuntime, hook: str) -> None:
+    events: list[str] = []
+    is_stopping = asyncio.Event()
+
+    async def report(observation: aj.types.Observation) -> None:
+        if observation.event == "accepted":
+            await is_stopping.wait()
+            await runtime.runs.get(observation.run_id)
+            events.append("reported")
+
+    @asynccontextmanager
+    async def resources(_app: object = None) -> AsyncGenerator[None]:
+        yield
+        events.append("closed")
+
+    async def flush(self: Observers) -> None:
+        is_stopping.set()
+        await close(self)
+
+    close = Observers.close
+    runtime = make_runtime(ping, observers=[report], context=resources if hook == "context" else None)
+    serve = lifespan(runtime, resources, embed=hook == "embedded lifespan")
+    with patch.object(Observers, "close", flush):
+        async with runtime if hook == "context" else serve(Starlette()):
+            await ping.dispatch()
+    assert events == ["reported", "closed"]
 
 
 async def test_shutdown_code_sees_a_healthy_client(make_runtime: MakeRuntime) -> None:
