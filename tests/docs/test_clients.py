@@ -99,7 +99,7 @@ async def test_unconverted_application_properties_are_rejected(node: Node, clien
 
 
 def test_table_names_the_tested_versions() -> None:
-    page = (EXAMPLES.parent / "docs" / "jobs" / "publish.md").read_text(encoding="utf-8")
+    page = (EXAMPLES.parent / "docs" / "reference" / "wire-format.md").read_text(encoding="utf-8")
     versions = json.loads((CLIENTS / "package.json").read_text(encoding="utf-8"))["dependencies"]
     for package in ("amqplib", "@nestjs/microservices", "stompit", "rhea", "mqtt"):
         assert f"`{package}` {versions[package]}" in page

@@ -33,7 +33,7 @@ SEARCHES = {
     "periodic": "jobs/cron",
     "rate limit": "jobs/limits",
     "workflow": "jobs/workflows",
-    "dependency injection": "jobs/actors",
+    "dependency injection": "jobs/dependency-injection",
     "tenant": "jobs/multi-tenancy",
     "pytest": "jobs/testing",
     "fastapi": "integrations/web",
