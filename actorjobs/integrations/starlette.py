@@ -13,7 +13,8 @@ Example:
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+import inspect
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import Any, TypeAlias, TypeVar, overload
 
@@ -59,7 +60,8 @@ def lifespan(runtime: Runtime | Producer, app_lifespan: Lifespan[A] | None = Non
         runtime: The runtime to open, or a `Producer`.
         app_lifespan: The application's lifespan, if any. It can dispatch runs, but must
             not wait for the embedded worker to perform them. That worker's handlers see
-            the context variables that the lifespan sets.
+            the context variables that the lifespan sets. By default, the application's
+            `on_event` handlers run in its place.
         embed: Whether to also run a worker in the web process. This requires a runtime.
 
     Returns:
@@ -75,9 +77,8 @@ def lifespan(runtime: Runtime | Producer, app_lifespan: Lifespan[A] | None = Non
                 await stack.enter_async_context(runtime.when_reachable())
                 if embed:
                     await declare_schedules(runtime)
-            state = None
-            if app_lifespan is not None:
-                state = await stack.enter_async_context(app_lifespan(app))
+            start_app = app_lifespan or _default_lifespan
+            state = await stack.enter_async_context(start_app(app))
             if not isinstance(runtime, Producer):
                 stack.push_async_callback(flush_observers, runtime)
                 if embed:
@@ -85,6 +86,24 @@ def lifespan(runtime: Runtime | Producer, app_lifespan: Lifespan[A] | None = Non
             yield state or {}
 
     return open_runtime
+
+
+@asynccontextmanager
+async def _default_lifespan(app: object) -> AsyncGenerator[None]:
+    """Call the `on_event` handlers, which FastAPI ignores once an application has a lifespan."""
+    router = getattr(app, "router", None)
+    await _call_handlers(getattr(router, "on_startup", ()))
+    try:
+        yield
+    finally:
+        await _call_handlers(getattr(router, "on_shutdown", ()))
+
+
+async def _call_handlers(handlers: Iterable[Callable[[], object]]) -> None:
+    for handler in handlers:
+        result = handler()
+        if inspect.iscoroutine(result):  # A handler may also return a task, which must keep running.
+            await result
 
 
 class TraceMiddleware:

@@ -11,6 +11,7 @@ from unittest.mock import patch
 from urllib.parse import urlsplit
 
 import pytest
+from fastapi import FastAPI
 from starlette.applications import Starlette
 
 import actorjobs as aj
@@ -113,6 +114,31 @@ async def test_worker_runs_between_startup_and_shutdown_which_can_both_dispatch(
     async with host.runtime.client():
         assert [run.state for run in await host.runtime.runs.list(job="host:linger")] == ["succeeded"] * 2
         assert (await host.runtime.runs.list(job="host:ping"))[0].state == "queued"
+
+
+async def test_event_handlers_run_in_place_of_a_lifespan(make_runtime: MakeRuntime) -> None:
+    host = Host(make_runtime)
+
+    async def start() -> None:
+        database.set("connected")
+        await host.linger.dispatch()
+        host.events.append("app started")
+
+    app = FastAPI(
+        lifespan=lifespan(host.runtime, embed=True),
+        on_startup=[start, asyncio.Future],  # The future stands for a background task that never finishes.
+        on_shutdown=[lambda: host.events.append("app stopping")],
+    )
+    async with app.router.lifespan_context(app):
+        await host.handler_started.wait()
+    assert host.events == Host.ORDER
+
+
+async def test_lifespan_replaces_the_event_handlers(make_runtime: MakeRuntime) -> None:
+    host = Host(make_runtime)
+    app = FastAPI(lifespan=lifespan(host.runtime, host.app_lifespan), on_startup=[lambda: host.events.append("event")])
+    async with app.router.lifespan_context(app):
+        assert host.events == ["app started"]
 
 
 @pytest.mark.parametrize("hook", ["lifespan", "context"])
