@@ -21,7 +21,7 @@ from typing import Any
 
 import actorjobs
 from benchmarks.faults.cell import Cell
-from benchmarks.faults.report import PAGE, README, render, update_page, update_readme
+from benchmarks.faults.report import PAGE, render, update_page, update_summary
 from benchmarks.faults.results import Result, Results, has_failed
 from benchmarks.faults.scenarios import FAULTS, Round, is_applicable
 from benchmarks.faults.servers import Postgres, RabbitMQ, Server, ServerError, Valkey
@@ -45,7 +45,7 @@ def _build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--output", type=command.output_file, metavar="FILE", help="save JSON after each fault")
     parser.add_argument("--base", type=command.existing_file, metavar="FILE", help="keep the other cells of this file")
     parser.add_argument("--render", type=command.existing_file, metavar="FILE", help="print saved results and exit")
-    parser.add_argument("--write", action="store_true", help="update the tables in the documentation and the README")
+    parser.add_argument("--write", action="store_true", help="update the tables in the documentation")
     return parser
 
 
@@ -142,8 +142,8 @@ def _check_environments(systems: Sequence[System], *, install: bool) -> None:
 def _publish(results: Results, *, write: bool) -> None:
     print(render(results))
     if write:
-        PAGE.write_text(update_page(PAGE.read_text(encoding="utf-8"), results), encoding="utf-8")
-        README.write_text(update_readme(README.read_text(encoding="utf-8"), results), encoding="utf-8")
+        page = update_page(PAGE.read_text(encoding="utf-8"), results)
+        PAGE.write_text(update_summary(page, results), encoding="utf-8")
 
 
 def main() -> int:

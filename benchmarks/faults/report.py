@@ -13,7 +13,6 @@ from benchmarks.reporting.report import table
 from benchmarks.systems import ACTORJOBS
 
 PAGE = ROOT / "docs" / "explanation" / "fault-tolerance.md"
-README = ROOT / "README.md"
 
 _Column = tuple[str, Callable[[Outcome, Result], object]]
 
@@ -95,8 +94,8 @@ def update_page(page: str, results: Results) -> str:
     )
 
 
-def update_readme(readme: str, results: Results) -> str:
-    """Replace the measured cells in the actorjobs column of the README's comparison."""
+def update_summary(page: str, results: Results) -> str:
+    """Replace the measured cells in the actorjobs column of the page's summary."""
 
     def span(fault: str, field: str, variant: str = "") -> str:
         outcomes = [cell.outcome for cell in results.select(fault, ACTORJOBS + variant)]
@@ -114,10 +113,10 @@ def update_readme(readme: str, results: Results) -> str:
         "Jobs lost when the broker is wiped": f"{span('wipe', 'lost')} of {span('wipe', 'accepted')}",
     }
     for title, text in cells.items():
-        readme, count = re.subn(rf"(?<=\| {title} \| )[^|]*", f"{text} ", readme)
+        page, count = re.subn(rf"(?<=\| {title} \| )[^|]*", f"{text} ", page)
         if count != 1:
-            raise ValueError(f"Expected one row {title!r} in the README, got {count}. Update `update_readme`.")
-    return readme
+            raise ValueError(f"Expected one row {title!r} in the summary, got {count}. Update `update_summary`.")
+    return page
 
 
 def _format_range(values: Sequence[float | None]) -> str:

@@ -1,4 +1,4 @@
-"""Run the README's web service and its worker, with the code and commands that it shows."""
+"""Run the README's programs, with the code and commands that it shows."""
 
 from __future__ import annotations
 
@@ -56,6 +56,10 @@ def start(command: list[str], directory: Path, environment: dict[str, str]) -> I
             print(log.read_text(encoding="utf-8"))
 
 
+def clean_environment() -> dict[str, str]:
+    return {name: value for name, value in os.environ.items() if not name.startswith(("ACTORJOBS_", "OTEL_"))}
+
+
 async def send_request(curl: list[str], port: int) -> httpx.Response:
     """Send the request of a curl command, without depending on curl."""
     _, url, *arguments = curl
@@ -73,12 +77,11 @@ async def run_service(directory: Path, variables: dict[str, str]) -> AsyncIterat
     [source] = [block.text for block in blocks if block.file == "shop.py"]
     [script] = [block.text for block in blocks if "uvicorn shop:app" in block.text]
     [greeting] = [code for code in inline_code_of(README) if code.startswith("Welcome")]
-    _install, upgrade, serve, work, curl = (shlex.split(line, comments=True) for line in script.splitlines())
+    upgrade, serve, work, curl = (shlex.split(line, comments=True) for line in script.splitlines())
     (directory / "shop.py").write_text(source, encoding="utf-8")
 
     port = free_port()
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("ACTORJOBS_", "OTEL_"))}
-    environment |= variables
+    environment = clean_environment() | variables
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     environment["UVICORN_PORT"] = str(port)
 
@@ -99,6 +102,22 @@ async def check_store(runtime: aj.Runtime, run_id: str) -> None:
         assert (run.state, run.tenant, run.attempt) == ("succeeded", "acme", 2)
         assert [run.id for run in (await runtime.runs.list(job="mail:welcome")).runs] == [run_id]
         await becomes(runtime.schedules.list)
+
+
+async def test_life_of_a_run_and_its_test(tmp_path: Path) -> None:
+    for block in blocks_of(README):
+        if block.file in ("billing.py", "test_billing.py"):
+            (tmp_path / block.file).write_text(block.text, encoding="utf-8")
+
+    def run_python(*arguments: str) -> str:
+        return subprocess.check_output([sys.executable, *arguments], cwd=tmp_path, env=clean_environment(), text=True)
+
+    output = await asyncio.to_thread(run_python, "billing.py")
+    assert sorted(output.splitlines()) == ["paid", "scheduled", "{'card': '4242'} Card blocked"]
+    async with aj.Runtime(store=f"sqlite:///{tmp_path}/actorjobs.db").client() as runtime:
+        runs = await runtime.runs.list(job="charge")
+    assert {run.state: run.attempt for run in runs} == {"canceled": 0, "succeeded": 2}
+    assert "1 passed" in await asyncio.to_thread(run_python, "-m", "pytest")
 
 
 async def test_service_runs_on_sqlite(tmp_path: Path) -> None:

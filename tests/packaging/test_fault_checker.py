@@ -13,7 +13,7 @@ import pytest
 from benchmarks.faults import evidence
 from benchmarks.faults.analysis import History, Outcome, analyze
 from benchmarks.faults.evidence import EVIDENCE_FILE, POISON, Event, read_events, record
-from benchmarks.faults.report import PAGE, README, render_sections, update_page, update_readme
+from benchmarks.faults.report import PAGE, render_sections, update_page, update_summary
 from benchmarks.faults.results import TARGETS, Result, Results, has_failed
 from benchmarks.faults.scenarios import is_applicable
 from benchmarks.harness.plan import ROOT
@@ -229,9 +229,8 @@ def test_published_tables_match_the_saved_results() -> None:
     page = PAGE.read_text(encoding="utf-8")
     assert all(section in page for section in render_sections(results).values())
     assert update_page(page, results) == page
-    readme = README.read_text(encoding="utf-8")
-    assert update_readme(readme, results) == readme
-    killed = update_readme(readme, results_of("kill", "actorjobs", PASSING))
+    assert update_summary(page, results) == page
+    killed = update_summary(page, results_of("kill", "actorjobs", PASSING))
     assert "| ? s if it restarts, otherwise 5 s (? s with `lease=3`) |" in killed
-    restarted = update_readme(readme, results_of("restart", "actorjobs", PASSING))
+    restarted = update_summary(page, results_of("restart", "actorjobs", PASSING))
     assert "| 5 s if it restarts, otherwise ? s (? s with `lease=3`) |" in restarted
