@@ -64,8 +64,8 @@ def test_reports_unwritable_output(shell: Shell, command: str) -> None:
 def test_long_error_does_not_squeeze_other_columns(width: int, monkeypatch: pytest.MonkeyPatch) -> None:
     screen = Console(width=width, record=True)
     monkeypatch.setattr("actorjobs._cli.output.console", lambda: screen)
-    row = ["01a2a84f-7c1e-7000-8000-0123456789ab", "docs:extract", "dead_lettered", "1/1", "12:00:00.000Z"]
-    print_table("", ["run", "job", "state", "failures", "time", "last error"], [[*row, "ValueError: timeout " * 20]])
+    row = ["01a2a84f-7c1e-7000-8000-0123456789ab", "docs:extract", "dead_lettered", "1", "12:00:00.000Z"]
+    print_table("", ["run", "job", "state", "attempt", "at", "last error"], [[*row, "ValueError: timeout " * 20]])
     [line] = (line for line in screen.export_text().splitlines() if "timeout" in line)
     assert line.split()[:5] == row
 
@@ -75,6 +75,23 @@ def test_help_shows_no_type_for_flags(cli: Cli, command: list[str]) -> None:
     output = cli(*command, "--help")[1]
     assert "--help" in output
     assert "bool" not in output
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("worker", "--health-port PORT Serve /live"),
+        ("runs", "or all waiting and running runs that match a filter."),
+        ("runs list", "--limit LIMIT Show at most this many runs. Default: 20."),
+        ("runs send", "[OPTIONS] RUN NAME [VALUE]"),
+        ("privacy find", "Repeat to match any. Required."),
+    ],
+)
+def test_help_of_subcommands_is_plain_text(cli: Cli, command: str, expected: str) -> None:
+    output = cli(*command.split(), "--help")[1]
+    assert expected in " ".join(output.split())
+    assert not re.search("[│<]", output)
+    assert max(map(len, output.splitlines())) <= 80
 
 
 @pytest.mark.parametrize("arguments", [["--help"], []])

@@ -39,7 +39,7 @@ def dispatch(
     ] = None,
     queue: Annotated[str | None, typer.Option(help="Override the job's queue.")] = None,
     delay: Annotated[float | None, typer.Option(help="Delay the run by this many seconds.")] = None,
-    priority: Annotated[int | None, typer.Option(min=0, max=9, help="Runs with a higher priority start first.")] = None,
+    priority: Annotated[int | None, typer.Option(min=0, max=9, help="From 0 to 9. Higher values start first.")] = None,
     key: Annotated[str | None, typer.Option(help="The idempotency key. Cannot be used with --file.")] = None,
     tenant: Annotated[str | None, typer.Option(help="The tenant of the run.")] = None,
     wait: Annotated[
