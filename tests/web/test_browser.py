@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncGenerator
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -283,3 +284,14 @@ async def test_long_names_fit_the_table_of_child_runs(page: Page, site: tuple[Sh
         assert await page.locator(".runs").evaluate("table => table.offsetWidth <= table.parentElement.clientWidth")
         cell = await page.locator("td.job").evaluate("cell => cell.getBoundingClientRect().right")
         assert await page.locator("td.job a").evaluate("link => link.getBoundingClientRect().right") <= cell
+
+
+async def test_chart_labels_do_not_overlap(page: Page, site: tuple[Shop, str]) -> None:
+    for _ in range(2):
+        await site[0].runtime.queues.pause("orders")
+        await site[0].runtime.queues.resume("orders")
+    await page.reload()
+    labels = page.locator(".hour .event")
+    await expect(labels).to_have_text(["code paused orders", "code resumed orders"] * 2, timeout=60_000)
+    spans = await labels.evaluate_all("labels => labels.map(l => l.getBBox()).map(b => [b.y, b.y + b.height])")
+    assert all(bottom <= top for (_, bottom), (top, _) in pairwise(spans))

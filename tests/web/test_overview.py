@@ -21,7 +21,7 @@ from actorjobs.web._live_updates import ChangeFeed
 from actorjobs.web._render.charts import sparkline
 from tests.store.databases import write_schedule
 from tests.support.rabbitmq.proxy import Proxy
-from tests.web.conftest import Order, make_browser, order, slow
+from tests.web.conftest import Order, Shop, make_browser, order, slow
 
 
 async def render(runtime: aj.Runtime, path: str = "/") -> str:
@@ -168,3 +168,8 @@ async def test_unknown_job_leads_the_issue_of_a_late_queue(sqlite_url: str, cloc
     assert f"has the job {order.name}" in re.sub(r"<details.*?</details>", "", page, flags=re.DOTALL)
     assert ("Queue orders is behind" in page) is is_busy
     assert bool(re.search(r'drain">\s*\d', page)) is is_busy
+
+
+async def test_retry_button_has_the_retry_icon(shop: Shop) -> None:
+    await shop.finished_run(-1)
+    assert re.findall(r'#i-(\w+)"[^#]*Retry 1 run', await shop.text("/")) == ["retrying"]

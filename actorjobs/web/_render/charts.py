@@ -18,6 +18,7 @@ MIN_COLUMN_HEIGHT: Final = 1.5
 
 # The hour chart stacks two plots. All sizes are in pixels.
 ATTEMPTS_HEIGHT: Final = 116
+ANNOTATION_HEIGHT: Final = 16
 PLOT_GAP: Final = 22
 BACKLOG_HEIGHT: Final = 34
 BACKLOG_TOP: Final = ATTEMPTS_HEIGHT + PLOT_GAP
@@ -93,16 +94,7 @@ def hour_chart(
     svg += _hatch_gaps(waiting)
     for y in (ATTEMPTS_HEIGHT + 0.5, TOTAL_HEIGHT + 0.5):
         svg += Markup('<line class="ground" x1="0" x2="100%" y1="{0}" y2="{0}"/>').format(y)
-    for index, text in annotations:
-        svg += Markup(
-            '<line class="mark-line" x1="{0:.4g}%" x2="{0:.4g}%" y1="2" y2="{1}"/>'
-            '<text class="event" x="{0:.4g}%" {2} y="13">{3}</text>'
-        ).format(
-            100 * index / minutes,
-            TOTAL_HEIGHT,
-            Markup('dx="5"' if index < minutes * 0.75 else 'dx="-5" text-anchor="end"'),
-            text,
-        )
+    svg += _draw_annotations(annotations, minutes)
     if succeeded[-1]:
         svg += Markup('<circle class="tip" cx="{:.4g}%" cy="{:.4g}" r="3.5"/>').format(
             100 * (minutes - 0.5) / minutes, ATTEMPTS_HEIGHT * (1 - totals[-1] / max_attempts)
@@ -206,6 +198,21 @@ def _step_paths(values: Sequence[float | None], height: float, maximum: float, o
         line += segment
         area += f"{segment}V{offset + height}H{start}z"
     return line, area
+
+
+def _draw_annotations(annotations: Sequence[tuple[int, str]], minutes: int) -> Markup:
+    """Draw each label on its own row, because its width relative to the chart is unknown."""
+    lines = Markup("")
+    labels = Markup("")
+    for row, (index, text) in enumerate(annotations):
+        x = 100 * index / minutes
+        top = row * ANNOTATION_HEIGHT
+        alignment = Markup('dx="5"' if x < 75 else 'dx="-5" text-anchor="end"')
+        lines += Markup('<line class="mark-line" x1="{0:.4g}%" x2="{0:.4g}%" y1="{1}" y2="{2}"/>').format(
+            x, top + 2, TOTAL_HEIGHT
+        )
+        labels += Markup('<text class="event" x="{:.4g}%" {} y="{}">{}</text>').format(x, alignment, top + 13, text)
+    return lines + labels
 
 
 def _hatch_gaps(waiting: Sequence[int | None]) -> Markup:
