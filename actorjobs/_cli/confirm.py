@@ -24,6 +24,7 @@ from actorjobs._support.text import plural
 async def change(runtime: Runtime, action: str, selection: Selection, as_json: bool, **options: Any) -> None:
     """Apply an action to the selected runs, and exit with status 1 if any fail."""
     if selection.run_id is None:
+        selection = await selection.resolve_parent(runtime)
         result = await _change_many(runtime, action, selection, as_json, options)
         report_result(action, result, dry_run=selection.dry_run, as_json=as_json)
         return

@@ -11,7 +11,7 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 import orjson
 
@@ -22,22 +22,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-NO_WRAP_COLUMNS = frozenset(
-    {
-        "run",
-        "batch",
-        "state",
-        "outcome",
-        "attempt",
-        "failures",
-        "time",
-        "at",
-        "event",
-        "started",
-        "finished",
-        "waiting for",
-    }
-)
+NO_WRAP_COLUMNS = frozenset({"run", "batch", "state", "outcome", "attempt", "at", "event", "started", "finished"})
 """Columns that are never wrapped, even in a narrow terminal."""
 
 TRUNCATED_COLUMNS = frozenset({"job", "last error"})
@@ -132,17 +117,26 @@ def cell(value: Any) -> Text:
     """Convert a value to plain text, escaping control characters."""
     from rich.text import Text
 
-    if isinstance(value, datetime):
-        value = _format_time(value)
-    text = "" if value is None else str(value)
+    text = "" if value is None else format_value(value)
     escaped = "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
     return Text(escaped, style=STYLES.get(escaped, ""))
 
 
-def _format_time(at: datetime) -> str:
-    """Format a time in UTC with milliseconds, omitting the date if it is today."""
+def format_value(value: object) -> str:
+    """Format a tuple as comma-separated values, and a dict or a list as JSON."""
+    if isinstance(value, datetime):
+        return format_time(value)
+    if isinstance(value, tuple):
+        return ", ".join(map(format_value, cast("tuple[object, ...]", value)))
+    if isinstance(value, dict | list):
+        return orjson.dumps(value, default=str, option=orjson.OPT_NON_STR_KEYS).decode()
+    return str(value)
+
+
+def format_time(at: datetime, timespec: str = "milliseconds") -> str:
+    """Format a time in UTC, omitting the date if it is today."""
     utc = at.astimezone(UTC)
-    clock = utc.strftime("%H:%M:%S.%f")[:-3] + "Z"
+    clock = f"{utc.time().isoformat(timespec)}Z"
     return clock if utc.date() == datetime.now(UTC).date() else f"{utc:%Y-%m-%d} {clock}"
 
 

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from functools import wraps
 from inspect import Signature, signature
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Self
 
 import typer
 
 from actorjobs._admin.filters import parse_rate, parse_time
 from actorjobs._cli.connection import Yes
 from actorjobs.errors import InvalidOption
+
+if TYPE_CHECKING:
+    from actorjobs._runtime.runtime import Runtime
 
 BulkRate = Annotated[float | None, typer.Option(parser=parse_rate, metavar="N/s", help="The maximum rate of changes.")]
 State = Annotated[list[str] | None, typer.Option(help="Only runs in this state. Repeatable.")]
@@ -52,6 +55,12 @@ class Filter:
     field: Annotated[
         list[str] | None, typer.Option(help="Only runs with this payload value, such as order.id=1042. Repeatable.")
     ] = None
+
+    async def resolve_parent(self, runtime: Runtime) -> Self:
+        """Return these options with a short `--parent` ID expanded to the full ID."""
+        if self.parent is None:
+            return self
+        return replace(self, parent=await runtime.runs.find(self.parent))
 
     def criteria(self) -> dict[str, Any]:
         """Return the options that were set, as keyword arguments for `runs.list`."""

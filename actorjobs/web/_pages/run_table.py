@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final, cast
+from typing import Final
 
 from actorjobs._admin.diagnostics.explain import AWAITING_MESSAGE, AWAITING_RUN, SLEEPING, first_line, format_duration
-from actorjobs._codec.redaction import REDACTED, UNKNOWN
+from actorjobs._admin.operators.summaries import summarize_payload
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import Run, RunState
-from actorjobs.web._render.redaction import value_at
 from actorjobs.web._request import RequestContext
 
-MAX_SUMMARY_FIELDS: Final = 3
-MAX_VALUE_LENGTH: Final = 40
 IMPLIED_STATUSES: Final = frozenset({"queued", "not due", "running"})
 """The statuses that add nothing to a run's state."""
 AWAITING_LABELS: Final = {AWAITING_MESSAGE: "Waiting for a message", AWAITING_RUN: "Waiting for another run"}
@@ -97,37 +94,3 @@ def _describe_status(run: Run, status: str, pause_reason: str | None, ctx: Reque
     if run.state is RunState.RETRYING:
         return f"retry at {ctx.render.clock(run.available_at)}" + (f": {error_text}" if error_text else "")
     return f"due at {ctx.render.clock(run.available_at)}" if run.state is RunState.SCHEDULED else ""
-
-
-def summarize_payload(payload: Any, display_fields: Sequence[str] = ()) -> list[tuple[str, str]]:
-    """Return `(label, value)` for the display fields, or else for the first scalar fields."""
-    if not isinstance(payload, Mapping):
-        return [] if payload in (None, REDACTED, UNKNOWN) else [("", _format_value(payload))]
-    fields = cast("Mapping[str, Any]", payload)
-    if display_fields:
-        candidates = [(path, value_at(fields, path)) for path in display_fields]
-    else:
-        nested = [cast("Mapping[str, Any]", value) for value in fields.values() if isinstance(value, Mapping)]
-        candidates = [*fields.items(), *(item for mapping in nested for item in mapping.items())]
-    summary: list[tuple[str, str]] = []
-    for path, value in candidates:
-        if isinstance(value, str | int | float) and value not in ("", REDACTED):
-            label = field_label(path, value)
-            text = _format_value(value)
-            if label == "of" and summary:  # Join the two fields, as in "part 39 of 240".
-                summary[-1] = (summary[-1][0], f"{summary[-1][1]} of {text}")
-            else:
-                summary.append((label, text))
-    return summary[:MAX_SUMMARY_FIELDS]
-
-
-def field_label(path: str, value: Any) -> str:
-    """Return a field's label, such as `order` for `order_id`. Emails need no label."""
-    if isinstance(value, str) and "@" in value:
-        return ""
-    return path.rpartition(".")[2].removesuffix("_id").replace("_", " ")
-
-
-def _format_value(value: Any) -> str:
-    text = {True: "yes", False: "no"}[value] if isinstance(value, bool) else first_line(str(value))
-    return text if len(text) <= MAX_VALUE_LENGTH else text[: MAX_VALUE_LENGTH - 1] + "…"

@@ -12,6 +12,7 @@ import orjson
 
 from actorjobs._admin.diagnostics.explain import Explanation
 from actorjobs._admin.operators.redaction import MAX_SHOWN_RECORDS, JournalView, RedactorRegistry
+from actorjobs._admin.operators.summaries import value_at
 from actorjobs._codec.redaction import OTHER_JSON_FIELDS, REDACTED, UNKNOWN, Redactor, is_secret_field
 from actorjobs._model.journal import MessageRecord, StepRecord
 from actorjobs._model.run import ErrorInfo, Run, RunState
@@ -235,15 +236,3 @@ def find_paths(field: Term, value: Any, path: str = "") -> Iterator[str]:
         if key == field.name and field.value in (item, orjson.dumps(item).decode()):
             yield f"{path}{key}"
         yield from find_paths(field, item, f"{path}{key}.")
-
-
-def value_at(value: Any, path: str) -> Any:
-    """Return the value at a dotted path, or `None` if the path does not exist."""
-    for segment in path.split("."):
-        if isinstance(value, Mapping):
-            value = cast("Mapping[str, Any]", value).get(segment)
-        elif isinstance(value, list) and segment.isdecimal():
-            value = next(iter(cast("Sequence[Any]", value)[int(segment) :]), None)
-        else:
-            return None
-    return value

@@ -1,0 +1,119 @@
+"""Tests for the payloads, layout and short IDs of `runs list`."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import textwrap
+import time
+
+import pytest
+
+from actorjobs._model.run import shorten_id
+from tests.cli.conftest import Cli, Shell
+
+APP = """
+    from typing import Annotated
+    from pydantic import BaseModel, Field
+    import actorjobs as aj
+
+    class Charge(BaseModel):
+        customer: str
+        invoice: str
+        pin: Annotated[str, Field(repr=False)]
+
+    @aj.job("billing:charge", display_fields=["invoice", "pin"])
+    async def charge(charge: Charge) -> None: ...
+
+    @aj.job("billing:collect")
+    async def collect(ctx: aj.DurableContext) -> None:
+        await ctx.step("charge", dispatch_charge)
+        await ctx.wait_for("approval", bool)
+
+    async def dispatch_charge() -> None:
+        await charge.options(delay=3600, tags=["eu", "vip"]).dispatch(Charge(customer="c", invoice="i", pin="9876"))
+
+    runtime = aj.Runtime(jobs=[charge, collect])
+"""
+PIN = "hunter2-hunter2"
+
+
+@pytest.fixture(autouse=True)
+def billing_app(shell: Shell, empty_store: None) -> None:
+    (shell.directory / "shop.py").write_text(textwrap.dedent(APP), encoding="utf-8")
+
+
+def dispatch(cli: Cli, invoice: str, tenant: str = "globex") -> str:
+    payload = json.dumps({"customer": "cus_42", "invoice": invoice, "pin": PIN})
+    return str(cli.json("dispatch", "billing:charge", payload, "--tenant", tenant)["id"])
+
+
+@pytest.mark.parametrize("width", [80, 100, 200])
+def test_each_run_fits_on_one_line(cli: Cli, monkeypatch: pytest.MonkeyPatch, width: int) -> None:
+    ids = [dispatch(cli, "in_jan"), dispatch(cli, "in_feb" * 20, "acme" * 20)]
+    monkeypatch.setenv("COLUMNS", str(width))
+    output = cli("runs", "list")[1]
+    february, january = (line for line in output.splitlines() if "in_" in line)
+    assert january.split()[:4] == [shorten_id(ids[0]), "billing:charge", "invoice", "in_jan"]
+    assert "queued" in february
+    assert ("globex" in january) == (width >= 100)
+    assert ("Widen the terminal to see: tenant" in output) == (width < 100)
+    assert max(map(len, output.splitlines())) <= width
+    assert [run["id"] for run in cli.json("runs", "list")["runs"]] == ids[::-1]
+
+
+def test_id_is_never_truncated(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    run_id = dispatch(cli, "in_jan")
+    monkeypatch.setenv("COLUMNS", "20")
+    assert shorten_id(run_id) in cli("runs", "list")[1].split()
+
+
+def test_empty_list(cli: Cli) -> None:
+    assert cli("runs", "list")[1] == "No runs found.\n"
+
+
+def test_payloads_are_redacted_and_escaped(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    dispatch(cli, f"in_jan {PIN} \x1b[31m")
+    output = cli("runs", "list")[1]
+    assert "invoice in_jan ••••••" in output
+    assert [text for text in (PIN, "cus_42", "\x1b") if text in output] == []
+    monkeypatch.delenv("ACTORJOBS_APP")  # The secret fields are now unknown.
+    assert "in_jan" not in cli("runs", "list")[1]
+
+
+@pytest.mark.slow
+def test_commands_accept_the_listed_id(shell: Shell, cli: Cli) -> None:
+    cli("dispatch", "billing:collect", "{}")
+    [short_id] = (line.split()[0] for line in cli("runs", "list")[1].splitlines() if "billing" in line)
+    assert len(short_id) == 23
+    assert shell("worker", "--burst").returncode == 0
+    [child] = cli.json("runs", "list", "--parent", short_id)["runs"]
+    assert cli.json("runs", "cancel", "--parent", short_id, "--dry-run")["matched"] == 1
+    assert cli("runs", "send", short_id, "approval", "true")[0] == 0
+    for command in ("show", "logs", "explain", "reschedule --now", "cancel", "retry", "cancel", "replay"):
+        status, _, errors = cli("runs", *command.split(), shorten_id(child["id"]))
+        assert status == 0, errors
+    assert cli("runs", "delete", shorten_id(dispatch(cli, "in_jan")))[0] == 0
+
+
+@pytest.mark.slow
+def test_show_prints_no_python_literals(shell: Shell, cli: Cli) -> None:
+    cli("dispatch", "billing:collect", "{}")
+    assert shell("worker", "--burst").returncode == 0
+    [run] = cli.json("runs", "list", "--tag", "vip")["runs"]
+    output = cli("runs", "show", run["id"])[1]
+    assert " eu, vip " in output
+    assert '"customer":"c"' in output
+
+
+@pytest.mark.parametrize("command", ["show", "cancel", "list --parent", "cancel --yes --parent"])
+def test_ambiguous_id_is_rejected(cli: Cli, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+    now = time.time_ns()
+    numbers = itertools.count(1)
+    with monkeypatch.context() as patch:
+        patch.setattr("actorjobs._support.platform.time_ns", lambda: now)
+        patch.setattr("actorjobs._model.run._random_bits", lambda _: next(numbers))
+        ids = [dispatch(cli, "in_jan"), dispatch(cli, "in_feb", "acme")]
+    status, _, errors = cli("runs", *command.split(), shorten_id(ids[0]))
+    assert status == 2
+    assert all(run_id in errors for run_id in ids)
