@@ -33,13 +33,18 @@ def escape_unprintable(text: str) -> str:
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
 
 
+def format_attempt_prefix(run_id: object, job: object, attempt: object) -> str:
+    """Return the start of a message that identifies its attempt with any formatter."""
+    return f"Run {run_id!s} ({job!s}): attempt {attempt!s} "
+
+
 def closest_match(name: str, candidates: Iterable[str], cutoff: float = 0.6) -> str | None:
     """Return the candidate most similar to `name`, or `None` if none reaches `cutoff`."""
     matches = get_close_matches(name, list(candidates), n=1, cutoff=cutoff)
     return matches[0] if matches else None
 
 
-def did_you_mean(name: str, candidates: Iterable[str]) -> str:
+def did_you_mean(name: str, candidates: Iterable[str], cutoff: float = 0.6) -> str:
     """Return `" Did you mean 'x'?"` to append to a full sentence, or `""`."""
-    match = closest_match(name, candidates)
+    match = closest_match(name, candidates, cutoff)
     return "" if match is None else f" Did you mean {match!r}?"

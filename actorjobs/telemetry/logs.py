@@ -15,7 +15,7 @@ from opentelemetry import trace
 from actorjobs._jobs.context import running_context
 from actorjobs._jobs.logs import FIELDS, STANDARD_ATTRIBUTES
 from actorjobs._model.run import parse_span_id
-from actorjobs._support.text import escape_unprintable
+from actorjobs._support.text import escape_unprintable, format_attempt_prefix
 
 __all__ = ["AttemptFilter", "JsonFormatter", "TextFormatter"]
 
@@ -75,8 +75,9 @@ class AttemptFilter(logging.Filter):
 class TextFormatter(logging.Formatter):
     """A formatter for text lines that end with `run_id=... job=...`.
 
-    The fields come from `AttemptFilter`. Unprintable characters in the message are
-    escaped.
+    The fields come from `AttemptFilter`. The line for an attempt's outcome starts with
+    the run, job and attempt, so it does not repeat them. Unprintable characters in the
+    message are escaped.
     """
 
     def __init__(self, *, terminal: bool = False) -> None:
@@ -91,8 +92,10 @@ class TextFormatter(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         """Format the message and append the attempt's fields as `name=value`."""
-        values = ((name, getattr(record, name, None)) for name in FIELDS)
-        fields = (f"{name}={value!s}" for name, value in values if value)
+        values = {name: getattr(record, name, None) for name in FIELDS}
+        if record.message.startswith(format_attempt_prefix(values["run_id"], values["job"], values["attempt"])):
+            del values["run_id"], values["job"], values["attempt"]
+        fields = (f"{name}={value!s}" for name, value in values.items() if value)
         return escape_unprintable(" ".join([super().formatMessage(record), *fields]))
 
     def format(self, record: logging.LogRecord) -> str:

@@ -241,3 +241,14 @@ APPLICATION = """
 
     runtime = aj.Runtime(jobs=[talk])
 """
+
+
+async def test_failure_line_identifies_its_attempt_once(sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
+    async with aj.Runtime(store=sqlite_url, jobs=[chatty]) as runtime:
+        run = await chatty.options(tenant="acme").dispatch(True)
+        await runtime.runs.wait(run.id, 60)
+    [record] = (record for record in caplog.records if hasattr(record, "outcome"))
+    [line] = TextFormatter().format(record).splitlines()
+    message, _ = line.split("Traceback")
+    assert [message.count(text) for text in (run.id, "chatty", "attempt", "tenant=acme")] == [1, 1, 1, 1]
+    assert json.loads(JsonFormatter().format(record))["run_id"] == run.id
