@@ -14,7 +14,7 @@ from typing_extensions import Unpack
 
 from actorjobs import _codec as codec
 from actorjobs._jobs.actor import Actor
-from actorjobs._jobs.context import C, ContextInternals, Signal
+from actorjobs._jobs.context import ActorT, C, ContextInternals, Signal
 from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.request import DispatchRequest, RunHandle
 from actorjobs._jobs.dispatch.signature import result_codec
@@ -26,6 +26,7 @@ from actorjobs._model.run import CancelReason, Envelope, RunState, new_id, new_t
 from actorjobs._model.streams import StreamEntry
 from actorjobs._runtime.inline.perform import LocalBackend
 from actorjobs._support.validation import Tenant, normalize_tenant
+from actorjobs.errors import ContextMissing
 from actorjobs.testing._journal import StrictJournal
 from actorjobs.testing._recording import RecordingDispatcher
 
@@ -120,6 +121,26 @@ class FakeContext(DurableContext[C]):
         backend = StrictJournal(self._recorder._runs.find_finished, fields.get("messages", {}))
         backend.bind(attach_journal(self, backend, JournalOptions(None, Retry(self.max_attempts))), backend.now())
         self._results = {job: iter(results) for job, results in fields.get("results", {}).items()}
+
+    def actor(self, kind: type[ActorT]) -> ActorT:
+        """Return the actor that was passed to `fake_context()`.
+
+        Args:
+            kind: The actor's class, or a base class of it.
+
+        Returns:
+            The actor.
+
+        Raises:
+            ContextMissing: No actor was passed, or it is not an instance of `kind`.
+        """
+        if isinstance(self._actor, kind):
+            return self._actor
+        received = "no actor" if self._actor is None else type(self._actor).__name__
+        raise ContextMissing(
+            f"Expected fake_context(actor=...) to be an instance of {kind.__name__}, got {received}. "
+            f"For a test double, subclass {kind.__name__} or use create_autospec({kind.__name__}, instance=True)."
+        )
 
     @property
     def dispatches(self) -> list[Envelope]:

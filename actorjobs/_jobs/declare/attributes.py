@@ -15,7 +15,7 @@ from actorjobs.errors import InvalidOption, describe
 
 _OPTIONS: Final = ("name", "chunk", "backoff", *JOB_CHECKS)
 _HOOKS: Final = ("perform", "perform_chunk", "backoff", "upcast")
-_ORDINARY_ATTRIBUTES: Final = frozenset({"encryptor", "failed", "message", "names", "tile", "tracer"})
+_ORDINARY_ATTRIBUTES: Final = frozenset({"encryptor", "failed", "message", "migrations", "names", "tile", "tracer"})
 """Names that resemble an option or a hook, but are more likely to be the application's."""
 _MIN_SIMILARITY: Final = 0.85
 """The `difflib` similarity at which a name counts as misspelled, which allows about one typo."""

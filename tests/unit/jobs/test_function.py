@@ -457,6 +457,8 @@ def test_invalid_handler_is_rejected_at_definition(function: Any, message: str) 
 @pytest.mark.parametrize(
     ("options", "message"),
     [
+        ({"migrations": {}}, "use version=2 with upcast="),
+        ({"validation": True}, "Valid options: "),
         ({"qeue": "emails"}, r"Unknown option 'qeue'\. Did you mean 'queue'"),
         ({"queue": "No Queue"}, "A queue name must"),
         ({"queue": 5}, "A queue name must"),
