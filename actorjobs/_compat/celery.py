@@ -18,3 +18,8 @@ def deliver(channel: Any, queue: str, message: object) -> None:
 def get_cron_field(crontab: object, name: str) -> str:
     """Return a field as it was written. The public attribute is the expanded set of values."""
     return str(getattr(crontab, f"_orig_{name}"))
+
+
+def dumps_pydantic_models(task: object) -> bool:
+    """Return `True` if `delay()` accepts models. A task does not keep its `pydantic` option."""
+    return getattr(task, "_dump_pydantic_arguments", None) is not None

@@ -166,3 +166,28 @@ def test_alias_never_becomes_a_pattern(tmp_path: Path) -> None:
             assert 'routing_keys=["shop.old"]' in source and "topic pattern" in source
     """
     check(code, tmp_path)
+
+
+def test_dispatched_task_that_dies_is_reported_in_its_tenant(tmp_path: Path) -> None:
+    code = """
+        from celery import signals
+
+        @app.task(ignore_result=True)
+        def task(order):
+            raise SystemExit
+
+        @signals.task_failure.connect
+        def record(sender, task_id, args, **_):
+            seen.append((task_id, args, sender.request.schema, aj.current_tenant()))
+
+        async def main(job):
+            async with jobs.runtime:
+                for name in ("acme", "globex"):
+                    with aj.tenant(name):
+                        run = await job.options(meta={"celery": {"headers": {"schema": name}}}).dispatch({"id": 7})
+                    while not seen:
+                        await asyncio.sleep(0.01)
+                    assert seen.pop() == (run.id, [{"id": 7}], name, name)
+                    assert task.AsyncResult(run.id).state == "PENDING"
+    """
+    check(code, tmp_path)

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+import celery
 import pytest
 
 from tests.integrations.celery.conftest import PROJECT
@@ -263,3 +264,41 @@ def test_schedules_get_valid_names_and_async_tasks_are_noted(run: Run, tmp_path:
     names = re.findall(r'aj\.Schedule\(\s+"(.*)"', source)
     assert sorted(names) == ["shop.report", "shop.report-2", "v2", "v2-2", "v2-3", "x" * 126 + "-2", "x" * 128]
     assert source.count('meta={"celery": {"argsrepr": "(hidden)"}}') == len(names)
+
+
+CUSTOM_PRODUCERS = """
+from celery import Celery, Task
+
+class TenantCelery(Celery):
+    def send_task(self, *args, **options): ...
+
+class Once(Task):
+    def apply_async(self, *args, **options): ...
+
+app = TenantCelery("custom", broker="memory://")
+
+@app.task(base=Once, pydantic=True)
+def ship(): ...
+
+@app.task
+def report(): ...
+
+app.conf.beat_schedule = {
+    "tenants": {"task": "custom.report", "schedule": 60, "tenant_schemas": ["acme"]},
+    "plain": {"task": "custom.report", "schedule": 60, "relative": False},
+}
+"""
+
+
+@pytest.mark.slow
+def test_custom_producers_and_beat_keys_are_noted(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "custom.py").write_text(CUSTOM_PRODUCERS, encoding="utf-8")
+    output = run("actorjobs", "migrate", "celery", "custom:app", "--to", "moved.py")
+    assert "differs: custom.py:5: dispatch() and schedules skip the custom send_task()" in output
+    assert "differs: custom.py:8: dispatch() and schedules skip the custom apply_async()" in output
+    assert "custom delay()" not in output
+    assert "left out: custom.py:19 (tenants): The schedule has keys of a custom scheduler (tenant_schemas)" in output
+    if celery.VERSION >= (5, 7):
+        assert "differs: custom.py:12: Unlike delay(), dispatch() rejects Pydantic models" in output
+    source = (tmp_path / "moved.py").read_text(encoding="utf-8")
+    assert re.findall(r'aj\.Schedule\(\s+"(.*)"', source) == ["plain"]

@@ -27,6 +27,7 @@ from actorjobs.integrations.celery._migration.schedules import GeneratedSchedule
 from actorjobs.integrations.celery._migration.settings import (
     find_settings_modules,
     note_calls,
+    note_producer_overrides,
     note_settings,
     note_worker_extensions,
 )
@@ -80,6 +81,7 @@ def migrate(app: Celery, name: str, module: str = "myapp.jobs") -> Migration:
     tasks, aliases = _tasks(app)
     user_tasks = [task for key, task in tasks.items() if not key.startswith("celery.")]
     note_calls(user_tasks, notes)
+    note_producer_overrides(app, user_tasks, notes)
     note_worker_extensions(app, user_tasks, settings, notes)
     names = Counter(map(job_name, tasks))
     jobs: dict[str, GeneratedJob] = {}

@@ -14,12 +14,25 @@ from actorjobs._support.clock import MAX_DURATION
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations.celery._migration.notes import Kind, Note
-from actorjobs.integrations.celery._migration.tasks import get_broker, get_signature
+from actorjobs.integrations.celery._migration.tasks import get_broker
 from actorjobs.integrations.celery._migration.text import INDENT, literal, quote
 from actorjobs.integrations.celery._names import job_name, queue_name
+from actorjobs.integrations.celery._tasks.arguments import get_signature
 from actorjobs.integrations.celery._transport.message import run_priority, time_limit
 
 _MAX_NAME_LENGTH: Final = 128
+_ENTRY_KEYS: Final = {
+    "name",
+    "task",
+    "schedule",
+    "args",
+    "kwargs",
+    "options",
+    "relative",
+    "last_run_at",
+    "total_run_count",
+}
+"""The keys that Celery's own scheduler accepts in a beat entry."""
 
 
 @frozen
@@ -52,6 +65,10 @@ def _to_name(text: str) -> str:
 
 def write_schedule(name: str, entry: Mapping[str, Any], task: Any, job: str, note: Note) -> GeneratedSchedule | None:
     """Generate the schedule for a beat entry, or return `None` if it is unsupported."""
+    if unknown := entry.keys() - _ENTRY_KEYS:  # Without such a key, the task might run for the wrong tenant.
+        keys = ", ".join(sorted(unknown))
+        note(Kind.OMITTED, f"The schedule has keys of a custom scheduler ({keys}). Define it with schedules=.")
+        return None
     timing = _timing(maybe_schedule(entry["schedule"]), str(task.app.timezone), note)
     if timing is None:
         return None

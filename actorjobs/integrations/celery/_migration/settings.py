@@ -11,12 +11,13 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, cast
 
-from celery import Celery, signals
+from celery import Celery, Task, signals
 from celery.utils.dispatch import Signal
 
 from actorjobs._support.text import plural
 from actorjobs.integrations.celery._migration.notes import Kind, Notes, display_path, source_location
-from actorjobs.integrations.celery._migration.tasks import get_task_function, is_decorated
+from actorjobs.integrations.celery._migration.tasks import get_task_function
+from actorjobs.integrations.celery._tasks.arguments import is_decorated
 from actorjobs.integrations.celery._transport.message import is_accepted
 
 _SUPPORTED_SIGNALS: Final = {
@@ -112,6 +113,20 @@ def note_worker_extensions(app: Celery, tasks: Iterable[Any], settings: Sources,
         if (name := _qualified_name(task.Request)) != _REQUEST:
             text = f"The Request class {name} is not used. Move hooks such as on_timeout to observers=."
             notes.add(source_location(get_task_function(task)) or task.name, Kind.DIFFERS, text)
+
+
+def note_producer_overrides(app: Celery, tasks: Iterable[Any], notes: Notes) -> None:
+    """Add notes about overrides of the methods that publish a task."""
+    methods: list[tuple[object, type, str]] = [(app, Celery, "send_task")]
+    methods += [(task, Task, name) for task in tasks for name in ("delay", "apply_async")]
+    for target, base, name in methods:
+        method = getattr(target, name)
+        if getattr(method, "__func__", method) is not getattr(base, name):
+            text = (
+                f"dispatch() and schedules skip the custom {name}(), and lose anything that it adds, such as a "
+                "tenant's schema. Pass headers with job.options(meta={'celery': {'headers': ...}})."
+            )
+            notes.add(source_location(method), Kind.DIFFERS, text)
 
 
 def _qualified_name(target: Any) -> str:

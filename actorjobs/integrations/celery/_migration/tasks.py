@@ -8,15 +8,15 @@ from collections.abc import Mapping, Sequence
 from inspect import Parameter
 from typing import Any, Final
 
-from celery import Task
-
+from actorjobs._compat.celery import dumps_pydantic_models
 from actorjobs._jobs.subscriptions import is_pattern
 from actorjobs._support.clock import MAX_DURATION
 from actorjobs._support.frozen import frozen
 from actorjobs.integrations.celery._migration.notes import Kind, Note
 from actorjobs.integrations.celery._migration.text import INDENT, INTEGRATION_MODULE, literal, quote, wrap_items
 from actorjobs.integrations.celery._names import get_celery_queue, get_route, job_name, queue_name
-from actorjobs.integrations.celery._tasks.execute import POSITIONAL, has_time_limits
+from actorjobs.integrations.celery._tasks.arguments import get_job_parameters, get_run_method
+from actorjobs.integrations.celery._tasks.execute import has_time_limits
 from actorjobs.integrations.celery._transport.message import is_accepted, run_priority, time_limit
 
 _NAMED: Final = {Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD}
@@ -30,15 +30,8 @@ _VARIADIC_DECLARATIONS: Final[Mapping[Any, str]] = {
     Parameter.VAR_KEYWORD: f"{INTEGRATION_MODULE}.ExtraKwargs = None",
 }
 """The job's declarations for `*args` and `**kwargs`."""
-_CALL: Final[Any] = vars(Task)["__call__"]
-_BEFORE: Final[Any] = vars(Task)["before_start"]
-_ANY_CALL: Final = inspect.Signature(
-    [Parameter("args", Parameter.VAR_POSITIONAL), Parameter("kwargs", Parameter.VAR_KEYWORD)]
-)
 PROCESSES: Final = {"prefork", "processes", "solo"}
 """The Celery pools in which a task has a process to itself."""
-_RESERVED: Final = {"celery_app", "actorjobs"}
-"""The names that a job uses, and that its parameters must not shadow."""
 _PERIODS: Final = {"s": 1, "m": 60, "h": 3600}
 _ERRBACK: Final = re.compile(r"_*(req\w*|context|ctx|task)? _*(exc|err)\w* _*(tb|trace)\w*( .*)?")
 """The parameter names of an errback, as in `def on_error(request, exc, traceback)`."""
@@ -59,9 +52,9 @@ class GeneratedJob:
 
 def write_job(task: Any, aliases: Sequence[str], name: str, note: Note) -> GeneratedJob:
     """Generate the job for a task and its aliases."""
-    parameters = _parameters(task)
+    parameters = get_job_parameters(task)
     options = _options(task, note)
-    if inspect.iscoroutinefunction(_get_run_method(task)):
+    if inspect.iscoroutinefunction(get_run_method(task)):
         note(Kind.TO_DO, _ABOUT_COROUTINES)
     for alias in filter(is_pattern, aliases):
         note(Kind.TO_DO, f"The alias {alias!r} would be a topic pattern in routing_keys. Send the task by its name.")
@@ -104,60 +97,9 @@ def _name(task: Any) -> str:
     return quote(str.__str__(task.name))
 
 
-def _get_run_method(task: Any) -> Any:
-    """Return the task's `run` method without Celery's `autoretry_for` wrapper."""
-    return getattr(task.run, "__wrapped__", task.run) if getattr(task, "autoretry_for", ()) else task.run
-
-
 def get_task_function(task: Any) -> Any:
     """Return the task's original, undecorated function."""
-    return inspect.unwrap(_get_run_method(task))
-
-
-def _parameters(task: Any) -> list[Parameter]:
-    """Return the parameters that the job declares.
-
-    A parameter with a reserved name, and any positional parameter after it, is
-    collected by the job's `args` or `kwargs` parameter instead. The Celery task then
-    applies its own default.
-    """
-    parameters = list(get_signature(task).parameters.values())
-    kinds: dict[Any, Parameter] = {parameter.kind: parameter for parameter in parameters}
-    reserved = [index for index, parameter in enumerate(parameters) if parameter.name in _RESERVED]
-    positional = [
-        parameter
-        for index, parameter in enumerate(parameters)
-        if parameter.kind in POSITIONAL and index < min(reserved, default=index + 1)
-    ]
-    named = [
-        parameter
-        for index, parameter in enumerate(parameters)
-        if parameter.kind is Parameter.KEYWORD_ONLY and index not in reserved
-    ]
-    var_positional = kinds.get(Parameter.VAR_POSITIONAL)
-    var_keyword = kinds.get(Parameter.VAR_KEYWORD)
-    if reserved:
-        var_positional = var_positional or Parameter("more", Parameter.VAR_POSITIONAL)
-    if reserved or type(task).__call__ is not _CALL:  # A custom `__call__` may add arguments.
-        var_keyword = var_keyword or Parameter("others", Parameter.VAR_KEYWORD)
-    return [*positional, *filter(None, (var_positional, *named, var_keyword))]
-
-
-def is_decorated(task: Any) -> bool:
-    """Return `True` if an application decorator wraps the task's function."""
-    return hasattr(_get_run_method(task), "__wrapped__")
-
-
-def get_signature(task: Any) -> inspect.Signature:
-    """Return the signature that calls to the task must match.
-
-    If Celery's argument check is off and a decorator or hook may change the arguments,
-    the signature accepts any call.
-    """
-    kind: Any = task.__class__
-    if not task.typing and (is_decorated(task) or kind.__call__ is not _CALL or kind.before_start is not _BEFORE):
-        return _ANY_CALL
-    return inspect.signature(task.run)
+    return inspect.unwrap(get_run_method(task))
 
 
 def _declaration(parameter: Parameter) -> str:
@@ -178,6 +120,8 @@ def _options(task: Any, note: Note) -> Mapping[str, str]:
     """Return the job's options as source code."""
     if task.serializer != task.app.conf.task_serializer and not is_accepted(task.app, task.serializer):
         note(Kind.DIFFERS, f"The bridge rejects messages serialized with {task.serializer}. Set serializer='json'.")
+    if dumps_pydantic_models(task):
+        note(Kind.DIFFERS, "Unlike delay(), dispatch() rejects Pydantic models. Pass model.model_dump(mode='json').")
     if getattr(task, "retry_on_worker_lost", False):  # Celery 5.7 added this option.
         note(Kind.DIFFERS, "Despite retry_on_worker_lost, the run is dead-lettered if only its child process dies.")
     elif task.acks_late and task.reject_on_worker_lost:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import socket
 import sys
 import threading
 from collections.abc import Generator, Mapping
@@ -11,8 +10,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import cache, partial
-from inspect import Parameter, signature
-from typing import Any, Final
+from typing import Any
 
 from celery import signals, states
 from celery.app.task import Context
@@ -26,13 +24,12 @@ from actorjobs._jobs.definition import Definition
 from actorjobs._model.retry import UncountedFailure
 from actorjobs._support import platform
 from actorjobs.errors import ActorJobsError, Cancel, Fail, Snooze
-from actorjobs.integrations.celery._fields import decode_value
+from actorjobs.integrations.celery._tasks.arguments import restore_arguments
 from actorjobs.integrations.celery._tasks.backend import prepare_backend
+from actorjobs.integrations.celery._tasks.failures import report_failure
+from actorjobs.integrations.celery._tasks.request import DEAD_LETTERED_KEY, RETRY_KEY, build_request
 from actorjobs.integrations.celery._transport.consumer import with_publisher_confirms
 from actorjobs.integrations.celery._transport.message import (
-    REQUEST_HEADERS,
-    build_reprs,
-    extract_continuation,
     extract_reprs,
     parse_datetime,
     read_json,
@@ -40,11 +37,6 @@ from actorjobs.integrations.celery._transport.message import (
     time_limit,
 )
 
-POSITIONAL: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
-_RETRY: Final = "celery_retry"
-"""The checkpoint key for the arguments and request changes of a `self.retry()` call."""
-_DEAD_LETTERED_IN: Final = "celery_dead_lettered_in"
-"""The checkpoint key for the number of the last attempt that dead-lettered the run."""
 _retries = ContextVar[list[tuple[Any, BaseException | None]]]("celery_retries")
 """The signatures that `self.retry()` would have published, each with its error."""
 _prepare_lock = threading.Lock()
@@ -88,32 +80,19 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     """  # noqa: DOC501
     ctx = current_context()
     metadata: Mapping[str, Any] = ctx.meta.get("celery") or {}
-    args, kwargs = restore_arguments(task, args, kwargs, metadata.get("passed"))
-    task_id = metadata.get("id") or ctx.run_id
-    request = _build_request(task, ctx, metadata, task_id)
-    if (retry_state := ctx.state.get(_RETRY)) is not None:
-        retry_args, retry_kwargs, changed = read_json(retry_state)
-        # The producer's texts describe only the original arguments.
-        if retry_args != list(args):
-            request["argsrepr"] = None
-        if retry_kwargs != kwargs:
-            request["kwargsrepr"] = None
-        args, kwargs = retry_args, retry_kwargs
-        retried = changed.get("retries", request["retries"]) - request["retries"]
-        request["delivery_info"]["redelivered"] = _is_redelivered(ctx, retried)
-        request |= {**changed, "parent_id": task_id}  # In Celery, a task is the parent of its retry.
-        if request["expires"] and parse_datetime(request["expires"]) < datetime.now(UTC):
-            prepare_backend(task.app)
-            task.backend.mark_as_revoked(task_id, "expired", request=Context(request))
-            raise Cancel("The task expired before its retry.")
-    request |= build_reprs(args, kwargs, task.app.amqp) | extract_reprs(request)
+    request = build_request(task.app, task.name, ctx, *restore_arguments(task, args, kwargs, metadata.get("passed")))
+    task_id = request["id"]
+    if RETRY_KEY in ctx.state and request["expires"] and parse_datetime(request["expires"]) < datetime.now(UTC):
+        prepare_backend(task.app)
+        task.backend.mark_as_revoked(task_id, "expired", request=Context(request))
+        raise Cancel("The task expired before its retry.")
     retries: list[tuple[Any, BaseException | None]] = []
     _retries.set(retries)
     seconds = soft_limit(metadata) or time_limit(task.soft_time_limit or task.app.conf.task_soft_time_limit)
     with _prepare_lock:
         tracer = _get_tracer(task)
     with _time_limit(seconds if has_time_limits(task.app) else None):
-        result, info, *_ = tracer(task_id, list(args), kwargs, request)  # Celery also passes a list to hooks.
+        result, info, *_ = tracer(task_id, request["args"], request["kwargs"], request)
     if retries:  # Retry even if the task caught `Retry`.
         for retry, _ in retries[:-1]:
             _publish_retry(ctx, retry)
@@ -134,9 +113,7 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
             if rejected.requeue and task.acks_late:
                 raise Snooze
             if not rejected.requeue:  # In Celery, the worker's main process records this failure.
-                store_result = not task.ignore_result or task.store_errors_even_if_ignored
-                context = Context({**request, "args": args, "kwargs": kwargs})
-                task.backend.mark_as_failure(task_id, rejected, request=context, store_result=store_result)
+                report_failure(task, Context(request), rejected)
             _reset_retries(ctx)
             raise Fail(f"The task was rejected: {rejected.reason}")
         case _ if task.throws and isinstance(info.retval, task.throws):
@@ -147,19 +124,13 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
             raise info.retval
 
 
-def _is_redelivered(ctx: JobContext[Any], retried: int) -> bool:
-    """Return `True` if an attempt has been lost or interrupted since the dispatch or the last manual retry."""
-    earlier_attempts: int = ctx.state.get(_DEAD_LETTERED_IN, 0)
-    return ctx.attempt > earlier_attempts + ctx.failures + retried + 1
-
-
 def _reset_retries(ctx: JobContext[Any]) -> None:
     """Give the task all of its retries again, in case an operator retries the dead letter."""
-    state: dict[str, Any] = {**ctx.state, _DEAD_LETTERED_IN: ctx.attempt}
-    if (retry_state := ctx.state.get(_RETRY)) is not None:
+    state: dict[str, Any] = {**ctx.state, DEAD_LETTERED_KEY: ctx.attempt}
+    if (retry_state := ctx.state.get(RETRY_KEY)) is not None:
         args, kwargs, changed = read_json(retry_state)
         changed.pop("retries", None)
-        state[_RETRY] = dumps([args, kwargs, changed])
+        state[RETRY_KEY] = dumps([args, kwargs, changed])
     with suppress(ActorJobsError):  # The task's own error is the one to record.
         ctx.checkpoint_sync(**state)
 
@@ -178,25 +149,6 @@ def calls_task(definition: Definition) -> bool:
 def get_celery_app(definition: Definition) -> Any:
     """Return the Celery application of a job generated by `migrate`, or `None`."""
     return getattr(definition.handler, "__globals__", {}).get("celery_app")
-
-
-def restore_arguments(
-    task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], passed: Any = None
-) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Decode the arguments, and restore the producer's split into positional and keyword."""
-    # Hooks and signals can see how each argument was passed. `passed` holds the number
-    # of positional arguments and the names of the keyword arguments. Defaults that the
-    # producer did not pass are dropped.
-    args = tuple(map(decode_value, args))
-    given = next((index for index, value in enumerate(args) if value is ...), len(args))
-    count, names = passed or (given, ())
-    parameters = signature(task.run).parameters
-    positional_names = [name for name, parameter in parameters.items() if parameter.kind in POSITIONAL]
-    named = {name: decode_value(value) for name, value in kwargs.items()}
-    for name, value in zip(positional_names[count:], args[count:], strict=False):
-        if name in names or value != parameters[name].default:
-            named[name] = value
-    return args[:count], {name: value for name, value in named.items() if value is not ...}
 
 
 @contextmanager
@@ -279,33 +231,6 @@ def _capture_error(outcome: Any) -> None:
         retries[-1] = (task_signature, outcome.exc)
 
 
-def _build_request(task: Any, ctx: JobContext[Any], metadata: Mapping[str, Any], task_id: str) -> dict[str, Any]:
-    headers: Mapping[str, Any] = metadata.get("headers") or {}
-    route: Mapping[str, Any] = metadata.get("route") or {}
-    delivery_info: dict[str, Any] = {
-        "exchange": "",
-        "routing_key": ctx.queue,
-        "priority": None,
-        **route,
-        "redelivered": _is_redelivered(ctx, retried=0),
-    }
-    return {
-        **headers,  # Celery exposes these as attributes and as `headers`.
-        **{name: metadata.get(name) for name in REQUEST_HEADERS},
-        **extract_continuation(metadata),
-        **extract_reprs(metadata),
-        "id": task_id,
-        "task": task.name,
-        "retries": metadata.get("retries") or 0,
-        "root_id": metadata.get("root_id") or task_id,
-        "replaced_task_nesting": metadata.get("replaced_task_nesting") or 0,
-        "reply_to": metadata.get("reply_to"),
-        "correlation_id": task_id,
-        "hostname": socket.gethostname(),
-        "delivery_info": delivery_info,
-    }
-
-
 def _publish_retry(ctx: JobContext[Any], retry: Any) -> None:
     """Publish an extra retry to Celery's broker.
 
@@ -332,5 +257,5 @@ def _checkpoint_retry(ctx: JobContext[Any], retry: Any) -> float:
     times = {"eta": options.get("countdown") or options.get("eta"), "expires": options.get("expires")}
     changed = {name: to_datetime(value).isoformat() if value else None for name, value in times.items()}
     state = [list(retry.args), {**retry.kwargs}, {**changed, **extract_reprs(options), "retries": options["retries"]}]
-    ctx.checkpoint_sync(**{**ctx.state, _RETRY: dumps(state)})
+    ctx.checkpoint_sync(**{**ctx.state, RETRY_KEY: dumps(state)})
     return max((to_datetime(times["eta"] or 0) - now).total_seconds(), 0.0)

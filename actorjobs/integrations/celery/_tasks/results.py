@@ -4,20 +4,26 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery import Celery
 from celery.app.task import Context
 
 from actorjobs._jobs.context import JobContext
-from actorjobs._jobs.dispatch.routing import find_dispatcher
-from actorjobs._model.run import ErrorInfo, Observation, Outcome, RunState, describe_state
+from actorjobs._jobs.dispatch.routing import Dispatcher, find_dispatcher
+from actorjobs._jobs.tenant import tenant
+from actorjobs._model.run import ErrorInfo, Observation, Outcome, Run, RunState, describe_state
+from actorjobs._runtime.runtime import Runtime, get_definitions
+from actorjobs._support.framework_hooks import around_threads, enter_hooks
 from actorjobs.errors import Cancel, ContextMissing, ProcessDied
 from actorjobs.integrations.celery._fields import decode_value
+from actorjobs.integrations.celery._names import job_name
+from actorjobs.integrations.celery._tasks.arguments import restore_arguments, unpack_payload
 from actorjobs.integrations.celery._tasks.backend import import_backend, prepare_backend
-from actorjobs.integrations.celery._tasks.execute import restore_arguments
-from actorjobs.integrations.celery._transport.message import extract_continuation
+from actorjobs.integrations.celery._tasks.execute import calls_task
+from actorjobs.integrations.celery._tasks.failures import report_failure
+from actorjobs.integrations.celery._tasks.request import build_request
 
 _REVOKED: Final = {RunState.CANCELED, RunState.EXPIRED}
 _LOST: Final = {error.__name__ for error in (ProcessDied, SystemExit, KeyboardInterrupt)}
@@ -31,6 +37,10 @@ class CeleryObserver:
     worker, it notifies the result backend, the chord and the errbacks when a task's
     process dies or is killed at its time limit, or when its run is canceled or expires.
     Without it, `AsyncResult.get()` would wait forever for such a task.
+
+    A killed task also gets the `task_failure` signal and, after a time limit, its
+    `on_failure()` and `after_return()` hooks. They run in a thread of the worker. For
+    this, the job and its parameters must be named after the task's, as generated jobs are.
 
     Args:
         app: The Celery application.
@@ -54,22 +64,47 @@ class CeleryObserver:
         return self._report(observation) if has_failed or is_revoked else None
 
     async def _report(self, observation: Observation) -> None:
-        run = await find_dispatcher(observation.job or "").runs.get(observation.run_id or "")
+        dispatcher = find_dispatcher(observation.job or "")
+        run = await dispatcher.runs.get(observation.run_id or "")
         metadata: dict[str, Any] = run.meta.get("celery") or {}
-        if not metadata.get("id"):
+        task = self._find_task(dispatcher, run.job)
+        if task is None and not metadata.get("id"):
             return
-        request = Context({**metadata, "task": run.job, "delivery_info": {}, **extract_continuation(metadata)})
 
         def report() -> None:
-            prepare_backend(self._app)
-            backend = self._app.backend  # The backend is thread-local.
-            if observation.state in _REVOKED:
-                backend.mark_as_revoked(metadata["id"], run.reason or str(run.state), request=request)
-            else:
-                error_type = TimeLimitExceeded if observation.event == Outcome.TIMED_OUT else WorkerLostError
-                backend.mark_as_failure(metadata["id"], error_type(f"See run {run.id}."), request=request)
+            with tenant(run.tenant), enter_hooks(around_threads):
+                self._notify_celery(observation, run, task, metadata.get("passed"))
 
         await asyncio.to_thread(report)
+
+    def _find_task(self, dispatcher: Dispatcher, job: str) -> Any:
+        """Return the task that a job calls, or `None` if the job has replaced its task."""
+        if not isinstance(dispatcher, Runtime) or job not in dispatcher.job_names:
+            return None
+        if not calls_task(get_definitions(dispatcher)[job]):
+            return None
+        return next((task for name, task in self._app.tasks.items() if job_name(name) == job), None)
+
+    def _notify_celery(self, observation: Observation, run: Run, task: Any, passed: Any) -> None:
+        if task is None:
+            request: Any = Context(build_request(self._app, run.job, run, (), {}))
+        else:
+            payload = cast("dict[str, Any]", run.payload) if isinstance(run.payload, dict) else {}
+            args, kwargs = restore_arguments(task, *unpack_payload(task, payload), passed)
+            request = Context(build_request(self._app, task.name, run, args, kwargs))
+        prepare_backend(self._app)
+        backend = self._app.backend  # The backend is thread-local.
+        if observation.state in _REVOKED:
+            backend.mark_as_revoked(request.id, run.reason or str(run.state), request=request)
+            return
+        if observation.event == Outcome.TIMED_OUT:
+            error: Exception = TimeLimitExceeded(run.timeout)
+        else:
+            error = WorkerLostError(f"See run {run.id}.")
+        if task is None:
+            backend.mark_as_failure(request.id, error, request=request)
+        else:
+            report_failure(task, request, error)
 
 
 async def call_errback(task: Any, ctx: JobContext[Any], request: dict[str, Any], /, *args: Any) -> None:
