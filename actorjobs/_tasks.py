@@ -24,6 +24,7 @@ from actorjobs._compat.asyncio import find_running_loop, get_awaited_future
 from actorjobs._model.retry import Exponential
 from actorjobs._support import platform
 from actorjobs._support.clock import Clock
+from actorjobs._support.debugger import PauseWatch
 from actorjobs._support.greenlets import is_gevent_patched, start_native_loop, wait_for_result
 from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime
 
@@ -446,13 +447,15 @@ class Periodic:
         """Call `fn` and return its result, or `None` if it failed."""
         started_at = self._clock.monotonic()
         self.is_calling = True
+        debugger = PauseWatch()
         try:
             async with asyncio.timeout(CALL_TIMEOUT):
                 result = await guard_cancellation(self._fn())
         except Exception as error:
             self.failures += 1
             self._consecutive_failures += 1
-            self._log.record(error)
+            if not debugger.has_paused:  # A pause expires the call's timeouts. Any other error will recur.
+                self._log.record(error)
             return None
         finally:
             self.is_calling = False

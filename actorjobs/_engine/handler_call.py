@@ -48,6 +48,7 @@ from actorjobs._jobs.context import JobContext, Signal, get_internals
 from actorjobs._model.claims import Claim
 from actorjobs._model.run import CancelReason
 from actorjobs._support.clock import Clock, Timer
+from actorjobs._support.debugger import PauseWatch
 from actorjobs._support.threads import AttemptThreads, current_threads
 from actorjobs._tasks import Cancellation, start_task
 from actorjobs.errors import IgnoredCancellation
@@ -105,6 +106,7 @@ class HandlerCall:
         self.location = Location.THREAD
         self.timeout: float | None = None
         self.threads = AttemptThreads()
+        self.debugger = PauseWatch()
         self.task: asyncio.Task[CallResult] | None = None
         """The task that runs the handler, or that waits for its thread or process."""
         self._claim = claim
@@ -189,7 +191,8 @@ class HandlerCall:
 
     def start_timeout(self) -> None:
         if self.timeout is not None:
-            self.start_timer(self.timeout, partial(self.cancel, CancelReason.TIMEOUT))
+            time_out = partial(self.cancel, CancelReason.TIMEOUT)
+            self.start_timer(self.timeout, partial(self.debugger.call_unless_paused, time_out))
 
     def start_timer(self, seconds: float, callback: Callable[[], object]) -> None:
         """Schedule a callback, unless the call is done by then."""

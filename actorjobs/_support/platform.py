@@ -25,7 +25,7 @@ from contextlib import ExitStack, suppress
 from functools import cache, partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import BinaryIO, Final, Literal, NoReturn, TypeVar
+from typing import Any, BinaryIO, Final, Literal, NoReturn, TypeVar
 
 from actorjobs.errors import InvalidOption
 
@@ -389,16 +389,37 @@ def _ignore_ctrl_break() -> None:
         signal.signal(signal.SIGBREAK, signal.SIG_IGN)
 
 
-def send_sigterm(process: asyncio.subprocess.Process) -> None:
+def reset_terminal() -> None:
+    """Turn echo and line editing back on, which an unfinished prompt leaves off."""
+    if sys.platform != "win32":
+        import termios
+
+        with suppress(termios.error):  # Standard input may not be a terminal.
+            input_flags, output_flags, control_flags, local_flags, *others = termios.tcgetattr(0)
+            input_flags |= termios.ICRNL
+            local_flags |= termios.ECHO | termios.ICANON
+            termios.tcsetattr(0, termios.TCSANOW, [input_flags, output_flags, control_flags, local_flags, *others])
+
+
+def pass_pipe(reader: int) -> tuple[int, dict[str, Any]]:
+    """Return a pipe's descriptor in a child process, and the `Popen` options that pass it.
+
+    The child shares standard input, except on Windows, which has no `pass_fds`.
+    """
+    if IS_POSIX:
+        return reader, {"pass_fds": (reader,)}
+    return 0, {"stdin": reader}
+
+
+def send_sigterm(process: asyncio.subprocess.Process, pipe: int) -> None:
     """Send SIGTERM to a child that calls `receive_sigterm`.
 
-    Windows cannot signal another process, so it gets a byte on standard input instead.
+    Windows cannot signal another process, so it gets a byte through `pipe` instead.
     """
     if IS_POSIX:
         process.send_signal(signal.SIGTERM)
     else:
-        assert process.stdin is not None
-        process.stdin.write(b"\0")
+        os.write(pipe, b"\0")
 
 
 def receive_sigterm(take_pipe: Callable[[], int | None]) -> None:

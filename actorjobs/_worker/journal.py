@@ -28,6 +28,7 @@ from actorjobs._model.streams import Segment
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.durable.inbox import Delivery, Message
 from actorjobs._store.store import Store
+from actorjobs._support.debugger import PauseWatch
 from actorjobs._tasks import start_task
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs.errors import ActorJobsError, StoreUnavailable
@@ -116,7 +117,7 @@ class StoredJournal:
     def _check_idle(self) -> None:
         """Apply the job's timeout to each stretch of code between operations."""
         timeout = self.journal.options.timeout
-        if timeout is not None:
+        if timeout is not None and not self._attempt.call.debugger.has_paused:
             # The handler makes no calls while it waits out a short timer.
             idle_since = self._services.clock.monotonic() if self._busy else self._active_at
             remaining = idle_since + timeout + 2 * STAY_SECONDS - self._services.clock.monotonic()
@@ -202,7 +203,8 @@ class StoredJournal:
 
     def watch(self, seconds: float, expire: Callable[[], Expiry]) -> Callable[[], object]:
         self._mark_active(1)
-        timer = self.call_later(seconds, partial(self._on_expiry, expire))
+        time_out = partial(self._on_expiry, expire)
+        timer = self.call_later(seconds, partial(PauseWatch().call_unless_paused, time_out))
 
         def unwatch() -> None:
             timer.cancel()

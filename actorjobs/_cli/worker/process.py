@@ -7,6 +7,7 @@ import gc
 import logging
 import math
 import os
+import signal
 import sys
 import threading
 import time
@@ -32,6 +33,7 @@ from actorjobs._runtime.internals import get_session, get_store
 from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._runtime.session import PoolsFailing
 from actorjobs._support import platform
+from actorjobs._support.debugger import detect_pause, reject_breakpoints
 from actorjobs._support.text import plural
 from actorjobs._tasks import wait_for_event
 from actorjobs._worker.recovery.detector import has_silent_workers
@@ -66,6 +68,7 @@ FORCE_STOP = b"f"
 """The parent's notice that it has received a second signal."""
 COMMAND = (sys.executable, "-m", "actorjobs")
 CHILD_VARIABLE = "ACTORJOBS_PARENT_PIPE"
+"""The variable that holds the file descriptor of the pipe from the parent."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,15 +125,23 @@ def run_worker(runtime: Runtime, options: WorkerOptions) -> int:
         return _run_worker(runtime, options, notifier, take_parent_pipe())
 
 
-def build_child_variables() -> dict[str, str]:
+def build_child_variables(pipe: int = 0) -> dict[str, str]:
     """Return the environment variables that a parent sets for a new worker process."""
-    return {CHILD_VARIABLE: "1", **build_instance_variables()}
+    return {CHILD_VARIABLE: str(pipe), **build_instance_variables()}
 
 
 def take_parent_pipe() -> int | None:
-    """Move the parent's pipe off standard input, where subprocesses would read from it."""
-    if not os.environ.pop(CHILD_VARIABLE, None):
+    """Return the parent's pipe, if there is one, and keep subprocesses from reading it."""
+    descriptor = os.environ.pop(CHILD_VARIABLE, None)
+    if not descriptor:
         return None
+    if pipe := int(descriptor):
+        os.set_inheritable(pipe, False)
+        return pipe
+    reject_breakpoints(
+        "a supervised worker process",
+        "Start the worker without --processes, --max-memory and --freeze-timeout, and on Windows without --reload.",
+    )
     pipe = os.dup(0)
     with Path(os.devnull).open("rb") as empty:
         os.dup2(empty.fileno(), 0)
@@ -149,7 +160,8 @@ def _run_worker(runtime: Runtime, options: WorkerOptions, notifier: SystemdNotif
         if server is not None:
             server.stop()
     stop_subprocesses()
-    if not _join_threads():  # A handler is ignoring cancellation. Its run has already been released.
+    # A handler may be in a debugger, or ignoring cancellation. Its run has already been released.
+    if detect_pause() or not _join_threads():
         _exit_now(status)
     flush_open_files()
     return status
@@ -187,6 +199,8 @@ def _join_threads() -> bool:
 
 def _exit_now(status: int) -> NoReturn:
     stop_subprocesses()
+    if detect_pause():
+        platform.reset_terminal()
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(status)
@@ -232,6 +246,20 @@ class _RunTotals(Subscriber):
         logger.info("Processed %s (%d failed)", plural(has_failed.total(), "run"), has_failed[True])
 
 
+class _InterruptRestorer(Subscriber):
+    """A subscriber that makes Ctrl+C stop the worker again after a debugged attempt.
+
+    pdb's `continue` installs a handler that enters the debugger, and never removes it.
+    """
+
+    def __init__(self) -> None:
+        self._handler = signal.getsignal(signal.SIGINT)
+
+    def settled(self, settlement: Settlement, state: RunState | None) -> None:
+        if getattr(signal.getsignal(signal.SIGINT), "__module__", None) == "pdb":
+            signal.signal(signal.SIGINT, self._handler)
+
+
 class _WorkerProcess:
     def __init__(
         self, runtime: Runtime, options: WorkerOptions, telemetry: Telemetry, notifier: SystemdNotifier
@@ -251,10 +279,13 @@ class _WorkerProcess:
     async def run(self, parent_pipe: int | None) -> int:
         self._stop = asyncio.Event()
         self._watch_signals(parent_pipe)
+        interrupt_restorer = _InterruptRestorer()
         if self._options.time_limit is not None:
             asyncio.get_running_loop().call_later(self._options.time_limit, self._on_time_limit)
         async with self._notifier, health_server(self._options.health_port, self._is_ready):
             await self._runtime.open(only=self._options.queues, worker_process=True)
+            if os.isatty(0):
+                get_session(self._runtime).services.events.subscribe(interrupt_restorer)
             totals = _RunTotals()
             if self._options.burst:
                 get_session(self._runtime).services.events.subscribe(totals)

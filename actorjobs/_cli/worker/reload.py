@@ -43,6 +43,9 @@ def source_filter(directory: Path) -> Callable[[Change, str], bool]:
 
 
 class _Reloader:
+    _pipe: int
+    """The write end of the pipe to the child, while there is a child."""
+
     def __init__(self, command: Sequence[str], directory: Path) -> None:
         self._command = command
         self._directory = directory
@@ -100,43 +103,48 @@ class _Reloader:
 
     async def _run_child(self) -> int:
         self._is_child_stopping = False
-        self._child = await _start_child(self._command)
-        if self._stop_requested.is_set():
-            self._stop_child()
-        status = exit_status(await self._child.wait())
-        self._child = None
-        return status
+        reader, self._pipe = os.pipe()
+        try:
+            self._child = await _start_child(self._command, reader)
+            if self._stop_requested.is_set():
+                self._stop_child()
+            return exit_status(await self._child.wait())
+        finally:
+            self._child = None
+            os.close(reader)
+            os.close(self._pipe)
 
     def _on_signal(self) -> None:
         """Stop the child gracefully, or force it to exit on a second signal."""
         if not self._is_stopping:
             self._is_stopping = True
             self._stop_child()
-        elif self._child is not None and self._child.stdin is not None:
-            self._child.stdin.write(FORCE_STOP)
+        elif self._child is not None:
+            os.write(self._pipe, FORCE_STOP)
 
     def _stop_child(self) -> None:
         """Send the child at most one SIGTERM, because on Windows a second would cancel its runs."""
         self._stop_requested.set()
         if not self._is_child_stopping and self._child is not None and self._child.returncode is None:
             self._is_child_stopping = True
-            platform.send_sigterm(self._child)
+            platform.send_sigterm(self._child, self._pipe)
 
 
-async def _start_child(arguments: Sequence[str]) -> asyncio.subprocess.Process:
+async def _start_child(arguments: Sequence[str], reader: int) -> asyncio.subprocess.Process:
     """Start `actorjobs` with these arguments as a worker process.
 
-    If this process dies, the child's standard input closes and it shuts down
-    gracefully.
+    If this process dies, the pipe closes and the child shuts down gracefully. Standard
+    input remains available to a debugger.
     """
+    descriptor, options = platform.pass_pipe(reader)
     return await asyncio.create_subprocess_exec(
         *COMMAND,
         *arguments,
-        stdin=asyncio.subprocess.PIPE,
-        env=os.environ | build_child_variables(),
+        env=os.environ | build_child_variables(descriptor),
         # Ctrl+C in a terminal signals the whole process group. Only the parent should get it and forward it.
         start_new_session=True,
         creationflags=platform.NEW_PROCESS_GROUP,
+        **options,
     )
 
 

@@ -53,6 +53,8 @@ class StuckHandlerMonitor:
         ]
         if not pool.load.is_full or any(attempt.seconds < LONG_SECONDS for attempt in attempts):
             return []
+        if any(attempt.call.debugger.has_paused for attempt in attempts):
+            return []
         return sorted(attempts, key=lambda attempt: -attempt.seconds)
 
 

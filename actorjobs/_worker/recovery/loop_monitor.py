@@ -15,6 +15,7 @@ from types import FrameType
 from typing import Any
 
 from actorjobs._compat.asyncio import find_callback_context
+from actorjobs._support.debugger import detect_pause
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -64,9 +65,10 @@ class LoopMonitor:
         return max(peak, self._lag)
 
     def check(self) -> None:
-        """Warn if the loop is blocked, and again each time the lag doubles."""
+        """Warn if the loop is blocked outside a debugger, and again each time the lag doubles."""
         now = time.monotonic()
-        if now - self._checked_at > PROCESS_PAUSE_SECONDS:  # This thread was paused too, so the process was suspended.
+        was_suspended = now - self._checked_at > PROCESS_PAUSE_SECONDS  # This thread was paused too.
+        if detect_pause() or was_suspended:
             self._ticked_at = now
         self._checked_at = now
         lag = self._lag
