@@ -12,6 +12,7 @@ from actorjobs._cli.store_options import get_store_option
 from actorjobs._runtime.runtime import Runtime
 from actorjobs.config import load_settings
 from actorjobs.errors import InvalidOption
+from actorjobs.telemetry.logs import enable_loggers
 
 T = TypeVar("T")
 
@@ -50,6 +51,7 @@ def load_object(name: str, kind: type[T]) -> T:
         value: object = importlib.import_module(module_name)
     except Exception as error:
         raise import_failed(module_name, error) from error
+    enable_loggers()
     for part in attribute.split("."):
         if not hasattr(value, part):
             raise InvalidOption(f"Module {module_name!r} has no attribute {attribute!r}. {FORMAT_HINT}")

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from actorjobs import _codec as codec
 from actorjobs._jobs.log_capture import is_capture_paused
+from actorjobs.telemetry.logs import enable_loggers
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -48,6 +49,7 @@ def forward_logs(send: Callable[[Mapping[str, Any]], bool]) -> None:
     record twice. A logger that does not propagate keeps its handlers, whose filters may
     depend on this process's context.
     """
+    enable_loggers()
     for target in logging.root.manager.loggerDict.values():
         if isinstance(target, logging.Logger) and _reaches_root(target):
             target.handlers.clear()

@@ -181,6 +181,13 @@ def default_root_level(level: int) -> Generator[None]:
             logger.setLevel(max(root.level, logging.WARNING))
 
 
+def enable_loggers() -> None:
+    """Undo `disable_existing_loggers` for actorjobs, whose loggers predate the application's."""
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if isinstance(logger, logging.Logger) and name.partition(".")[0] == "actorjobs":
+            logger.disabled = False
+
+
 def find_handlers(name: str) -> Iterator[logging.Handler]:
     """Yield the handlers that receive a logger's records, nearest first."""
     logger: logging.Logger | None = logging.getLogger(name)

@@ -22,7 +22,7 @@ from actorjobs._support import platform
 from actorjobs._support.text import plural
 from actorjobs.config import EMBEDDED
 from actorjobs.errors import InvalidOption
-from actorjobs.telemetry.logs import configure_logs
+from actorjobs.telemetry.logs import configure_logs, enable_loggers
 from actorjobs.telemetry.setup import configure
 
 bridge_app = typer.Typer(no_args_is_help=True)
@@ -56,6 +56,7 @@ def bridge(
     configure_logs(logging.INFO, "text")
     runtime = load_app(app_name)
     app = None if celery_app is None else _load_celery_app(celery_app)[0]
+    enable_loggers()
     broker_url = url or (runtime.settings.broker_url if app is None else None)
     if broker_url == EMBEDDED:
         raise InvalidOption("No Celery broker specified. Pass --app myproj.celery:app or --url redis://host/0.")

@@ -41,6 +41,7 @@ from actorjobs._worker.recovery.lease import Lease
 from actorjobs._worker.subprocesses import stop_subprocesses
 from actorjobs.errors import InvalidOption, StoreUnavailable
 from actorjobs.telemetry._metrics.prometheus import MetricsServer
+from actorjobs.telemetry.logs import enable_loggers
 from actorjobs.telemetry.setup import Telemetry, build_instance_variables, configure, is_disabled
 
 if TYPE_CHECKING or platform.CAN_FORK:
@@ -286,6 +287,7 @@ class _WorkerProcess:
             await self._runtime.open(only=self._options.queues, worker_process=True)
             if os.isatty(0):
                 get_session(self._runtime).services.events.subscribe(interrupt_restorer)
+            enable_loggers()  # The application's context may have configured logging.
             totals = _RunTotals()
             if self._options.burst:
                 get_session(self._runtime).services.events.subscribe(totals)

@@ -10,16 +10,14 @@ from functools import partial
 from django.utils.log import RequireDebugTrue
 
 from actorjobs._jobs.context import running_context
-from actorjobs.telemetry.logs import find_handlers, is_console
+from actorjobs.telemetry.logs import enable_loggers, find_handlers, is_console
 
 TASK_LOGGERS = ("django.tasks", "django_tasks")
 
 
 def reconcile_logs() -> None:
     """Make each line and traceback appear once per destination."""
-    # The command creates its loggers before Django applies `disable_existing_loggers`.
-    for name in [name for name in logging.root.manager.loggerDict if name.startswith("actorjobs")]:
-        logging.getLogger(name).disabled = False
+    enable_loggers()
     handlers = list(filter(is_console, find_handlers("django")))
     if len(handlers) > 1 and any(isinstance(rule, RequireDebugTrue) for rule in handlers[0].filters):
         logging.getLogger("django").removeHandler(handlers[0])  # This is Django's default under `DEBUG`.

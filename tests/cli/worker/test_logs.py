@@ -115,6 +115,41 @@ def test_info_records_of_handlers(shell: Shell, cli: Cli, level: str, configurat
     assert "token" not in output
 
 
+FAILING_APP = f"""
+import contextlib, logging.config
+import actorjobs as aj
+
+def configure():
+    logging.config.dictConfig({ROOT_HANDLER})
+
+@contextlib.asynccontextmanager
+async def context():
+    configure()
+    yield
+
+@aj.job("charge", retries=0, isolation=aj.Process(start_method="spawn"))
+def charge(ctx: aj.JobContext) -> None:
+    ctx.log.warning("Charging")
+    raise RuntimeError("card declined")
+
+runtime = aj.Runtime(jobs=[charge])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "setup", ["configure()", "runtime = aj.Runtime(jobs=[charge], context=context)"], ids=["import", "context"]
+)
+def test_dict_config_does_not_silence_the_worker(shell: Shell, cli: Cli, setup: str) -> None:
+    app = shell.directory / "shop.py"
+    app.write_text(FAILING_APP)
+    cli.json("dispatch", "charge", "{}")
+    app.write_text(FAILING_APP + setup)
+    output = shell("worker", "--burst").stderr
+    for text in ("Worker started", "Charging", "card declined"):
+        assert text in output
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "destination", ["filename='log'", "handlers=[logging.FileHandler('log')]", "stream=open('log', 'a')"]
