@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 import sys
 from argparse import REMAINDER, ArgumentParser
@@ -13,6 +14,7 @@ from django.core import mail
 from django.core.management.base import BaseCommand, CommandError
 
 from actorjobs._support import platform
+from actorjobs.integrations.django._script import SCRIPT_VARIABLE, find_command_line, find_script, stop_if_repeating
 
 RUNTIME = "actorjobs.integrations.django.main:runtime"
 PROGRAM = ("-m", "actorjobs")
@@ -29,12 +31,15 @@ class Command(BaseCommand):
 
     def run_from_argv(self, argv: Sequence[str]) -> None:
         """Execute `actorjobs` without the options that `manage.py` has already applied."""
+        stop_if_repeating()
         parser = ArgumentParser(add_help=False, allow_abbrev=False)
         parser.add_argument("--settings")
         parser.add_argument("--pythonpath")
         _, arguments = parser.parse_known_args(argv[2:])
         sys.stdout.flush()
-        platform.exec_python([*PROGRAM, *arguments], _environment())
+        platform.exec_python(
+            [*PROGRAM, *arguments], _environment() | {SCRIPT_VARIABLE: shlex.join(find_command_line())}
+        )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Pass all arguments, including options, through to `actorjobs`."""
@@ -49,16 +54,24 @@ class Command(BaseCommand):
         Raises:
             CommandError: The command failed, or was called from a Django test.
         """
+        stop_if_repeating()  # A call in `manage.py` itself would otherwise start processes forever.
         if hasattr(mail, "outbox"):  # Django's test environment sets this attribute.
             raise CommandError(
                 "call_command('actorjobs') starts a subprocess, which would use your real database instead of the test "
                 "database. Use actorjobs.integrations.django.runtime.runtime or Django's ImmediateBackend."
             )
+        environment = _environment()
+        script = find_script()
+        if script is not None and os.path.basename(script) == "manage.py":  # A server must not start again.
+            command_line = [script, "actorjobs", *args]
+            if settings_module := os.environ.get("DJANGO_SETTINGS_MODULE"):  # The script may overwrite the variable.
+                command_line.append(f"--settings={settings_module}")
+            environment[SCRIPT_VARIABLE] = shlex.join(command_line)
         sys.stdout.flush()
         stdout, stderr = (subprocess.PIPE if options.get(name) else None for name in ("stdout", "stderr"))
         process = subprocess.run(
             [sys.executable, *PROGRAM, *args],
-            env=_environment(),
+            env=environment,
             stdout=stdout,
             stderr=stderr,
             text=True,
