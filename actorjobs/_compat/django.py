@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from concurrent.futures import Executor
 from contextvars import copy_context
 from typing import Any
@@ -20,6 +21,21 @@ def is_test_case_block(atomic: Any) -> bool:
 def set_return_value(result: object, value: object) -> None:
     """Set a `TaskResult`'s value as Django's backends do, because the constructor cannot."""
     object.__setattr__(result, "_return_value", value)  # The class has slots, so an unknown name fails.
+
+
+def get_async_body(response: Any) -> AsyncIterator[object]:
+    """Return a streaming response's own iterator, which `streaming_content` wraps."""
+    body: AsyncIterator[object] = response._iterator
+    return body
+
+
+def streams_os_file(response: Any) -> bool:
+    """Return `True` for a `FileResponse` whose file descriptor a server can send directly."""
+    try:
+        response.file_to_stream.fileno()
+    except (AttributeError, OSError, ValueError):
+        return False
+    return True
 
 
 def pop_executor(context: ThreadSensitiveContext) -> Executor | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from importlib import import_module
 from inspect import signature
 from types import ModuleType
@@ -70,11 +70,11 @@ def load_options() -> dict[str, Any]:
         InvalidOption: A setting is unknown, or a dotted path cannot be imported.
     """
     configured: Mapping[str, Any] = getattr(settings, "ACTORJOBS", {})
-    valid_names = {"database", *signature(Runtime).parameters}
+    valid_names = {"database", "resolve_tenant", *signature(Runtime).parameters}
     for name in configured:
         if name not in valid_names:
             raise InvalidOption(f"Unknown setting {name!r} in ACTORJOBS.{did_you_mean(name, valid_names)}")
-    options = {name: _resolve(name, value) for name, value in configured.items()}
+    options = {name: _resolve(name, value) for name, value in configured.items() if name != "resolve_tenant"}
     jobs: list[Any] = options.setdefault("jobs", [])
     modules = discover_modules()
     jobs += [definition for module in modules for definition in find_definitions(module)]
@@ -85,6 +85,22 @@ def load_options() -> dict[str, Any]:
         jobs += discover_task_jobs(modules)
         options["queues"] = task_queues() | (options.get("queues") or {})
     return options
+
+
+def load_tenant_resolver() -> Callable[[Any], Any]:
+    """Return the function that resolves a request's tenant.
+
+    Raises:
+        InvalidOption: The setting is missing, or does not name a function.
+    """
+    resolve: object = _import("resolve_tenant", getattr(settings, "ACTORJOBS", {}).get("resolve_tenant"))
+    if not callable(resolve):
+        received = "no value" if resolve is None else f"a value of type {type(resolve).__name__}"
+        raise InvalidOption(
+            f"Expected ACTORJOBS['resolve_tenant'] to name a function for TenantMiddleware, got {received}. "
+            "Set it to the dotted path of a function that takes the request and returns its tenant or None."
+        )
+    return resolve
 
 
 def _resolve(name: str, value: Any) -> Any:

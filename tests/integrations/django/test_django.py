@@ -73,6 +73,11 @@ def test_views_and_test_helpers_in_memory() -> None:
 
 
 @pytest.mark.slow
+def test_tenant_middleware(tmp_path: Path) -> None:
+    run_cases(f"sqlite:///{tmp_path}/django.db", "tenant_cases")
+
+
+@pytest.mark.slow
 def test_options(tmp_path: Path) -> None:
     run_cases(f"sqlite:///{tmp_path}/django.db", "option_cases", WITH_HOOKS="1")
 
