@@ -14,6 +14,8 @@ from actorjobs._store.sql.database import aborted_error
 from actorjobs._support.url_source import UrlSource
 from actorjobs.integrations.django._server_url import build_server_url
 
+PSYCOPG_POOL_SIZE = 4
+
 
 def database_url(alias: str) -> str:
     """Return the store URL for a Django database, with its current credentials.
@@ -41,6 +43,16 @@ def default_store(alias: str) -> str | UrlSource:
 def _get_source(alias: str, _name: str) -> UrlSource:
     """Return one source per database name, because tests switch to another database."""
     return UrlSource("store", partial(database_url, alias), f"the backend of DATABASES[{alias!r}]")
+
+
+def find_pool_size(alias: str) -> int | None:
+    """Return the maximum size of a database's psycopg pool, or `None` if it has no pool."""
+    connection = connections[alias]
+    pool = connection.settings_dict["OPTIONS"].get("pool")
+    if connection.vendor != "postgresql" or not pool:
+        return None
+    options: dict[str, int] = {} if pool is True else pool  # Creating the pool could block on a token request.
+    return options.get("max_size") or options.get("min_size", PSYCOPG_POOL_SIZE)
 
 
 def external_database(alias: str) -> ExternalDatabase:
