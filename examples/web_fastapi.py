@@ -11,15 +11,16 @@ import asyncio
 import os
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from typing import Annotated, Any
+from typing import Any
 
 import uvicorn
-from fastapi import Depends, FastAPI, Header, HTTPException, Request
+from fastapi import FastAPI, HTTPException, Request
+from fastapi.requests import HTTPConnection
 from fastapi.responses import JSONResponse
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs.integrations.fastapi import TraceMiddleware, lifespan, within_tenant
+from actorjobs.integrations.fastapi import TenantMiddleware, TraceMiddleware, lifespan
 from actorjobs.telemetry.setup import configure
 
 
@@ -34,9 +35,9 @@ async def confirm(order: Order, ctx: aj.JobContext) -> str:
     return f"order {order.number} of {ctx.tenant} is confirmed"
 
 
-def resolve_tenant(x_tenant: Annotated[str, Header()]) -> str:
+def resolve_tenant(request: HTTPConnection) -> str | None:
     # This example trusts a header. In production, use the authenticated user's tenant.
-    return x_tenant
+    return request.headers.get("x-tenant")
 
 
 runtime = aj.Runtime(jobs=[confirm])
@@ -49,7 +50,8 @@ async def app_lifespan(app: FastAPI) -> AsyncGenerator[None]:
         yield
 
 
-app = FastAPI(lifespan=app_lifespan, dependencies=[Depends(within_tenant(resolve_tenant))])
+app = FastAPI(lifespan=app_lifespan)
+app.add_middleware(TenantMiddleware, resolve=resolve_tenant)
 app.add_middleware(TraceMiddleware)
 
 

@@ -5,10 +5,8 @@ tenant, and an injector that lets handlers use `Depends`. Requires `actorjobs[fa
 
 Example:
     ```python
-    app = FastAPI(
-        lifespan=lifespan(runtime),
-        dependencies=[Depends(within_tenant(get_account))],
-    )
+    app = FastAPI(lifespan=lifespan(runtime))
+    app.add_middleware(TenantMiddleware, resolve=get_tenant)
     ```
 """
 
@@ -41,6 +39,9 @@ __all__ = ["Dependencies", "TenantMiddleware", "TraceMiddleware", "lifespan", "w
 
 def within_tenant(dependency: Callable[..., Any]) -> Callable[..., AsyncGenerator[str | None]]:
     """Create a dependency that sets the current tenant for the request.
+
+    Prefer `TenantMiddleware`. Exception handlers and mounted applications run outside a
+    dependency, so `TenantIsolation` treats them as operators.
 
     A request without a tenant is anonymous, which `TenantIsolation` restricts. An
     invalid tenant name results in a 400 response.

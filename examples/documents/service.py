@@ -8,18 +8,20 @@ Run these commands in `examples/`, with each server in its own terminal:
     curl localhost:8000/documents -H 'x-tenant: acme' --json '{"text": "To be or not"}'
 """
 
+import re
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Annotated, Any
 
-from fastapi import Depends, FastAPI, Header, HTTPException, Query
+from fastapi import Depends, FastAPI, HTTPException, Query
+from fastapi.requests import HTTPConnection
 from pydantic import BaseModel, Field
 from sqlalchemy import func, select
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 import actorjobs as aj
-from actorjobs.integrations.fastapi import Dependencies, lifespan, within_tenant
+from actorjobs.integrations.fastapi import Dependencies, TenantMiddleware, lifespan
 
 dependencies = Dependencies()
 
@@ -68,9 +70,14 @@ async def report(ctx: aj.JobContext, session: AsyncSession = Depends(get_session
 runtime = aj.Runtime(jobs=[index, report])
 
 
-def get_tenant(x_tenant: Annotated[str, Header(pattern="^[a-z0-9-]{1,64}$")]) -> str:
+def get_tenant(request: HTTPConnection) -> str | None:
+    if request.scope["path"] in (app.docs_url, app.redoc_url, app.openapi_url):
+        return None
     # This example trusts a header. In production, use the authenticated user's tenant.
-    return x_tenant
+    tenant = request.headers.get("x-tenant", "")
+    if not re.fullmatch("[a-z0-9-]{1,64}", tenant):
+        raise HTTPException(400, "Expected an X-Tenant header of 1 to 64 lowercase letters, digits, or hyphens.")
+    return tenant
 
 
 @asynccontextmanager
@@ -80,7 +87,8 @@ async def create_tables(_app: FastAPI) -> AsyncGenerator[None]:
     yield
 
 
-app = FastAPI(lifespan=lifespan(runtime, create_tables), dependencies=[Depends(within_tenant(get_tenant))])
+app = FastAPI(lifespan=lifespan(runtime, create_tables))
+app.add_middleware(TenantMiddleware, resolve=get_tenant)
 dependencies.use_overrides(app)
 
 

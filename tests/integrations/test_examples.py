@@ -77,10 +77,10 @@ async def test_request_without_a_valid_trace_starts_a_new_one(served: Served) ->
     assert len({run["trace"] for run in runs}) == 3
 
 
-async def test_rejects_invalid_tenant(served: Served, framework: str) -> None:
+async def test_rejects_invalid_tenant(served: Served) -> None:
     assert (await order(served, "/orders", 1, x_tenant="x" * 129)).status_code == 400
     without = await order(served, "/orders", 1)
-    assert without.status_code == (422 if framework == "fastapi" else 202)
+    assert without.status_code == 202
 
 
 async def test_invalid_requests_are_rejected_with_a_reason(served: Served) -> None:
