@@ -81,6 +81,9 @@ async def test_run_page_warns_if_another_run_may_have_done_the_work(users: Users
     assert "has stopped waiting" not in await read(users, f"/runs/{failures.charge}")
 
     await users.request("POST", f"/runs/{failures.invalid}/edit", {"field.json.amount": "10"})
+    assert await read_buttons(users, failures.invalid) == ["Replay", "Edit and replay"]
+    [replay_id] = await list_requeued(users)
+    await users.shop.runtime.runs.delete(replay_id)
     assert await read_buttons(users, failures.invalid) == ["Retry", "Replay", "Edit and replay"]
     assert "has superseded this run" in await read(users, f"/runs/{failures.invalid}")
 
@@ -91,7 +94,7 @@ async def test_successor_decides_whether_a_run_can_be_replayed(runs_url: str) ->
         await run.cancel()
         replay = await runtime.runs.wait((await run.replay(delay=0)).id, TIMEOUT_SECONDS)
         users = Users(runtime)
-        assert await read_buttons(users, run.id) == ["Retry"]
+        assert await read_buttons(users, run.id) == []
         assert f"superseded by run {replay.id}" in await read(users, f"/runs/{run.id}/edit", 409)
 
 
@@ -117,6 +120,10 @@ async def test_error_pages_offer_a_bulk_retry_only_where_it_works(users: Users, 
         path = f"/errors/{(await find_group(users, job)).id}"
         assert advice in await read(users, path)
         assert bool(await list_retried_jobs(path)) == can_retry
+
+
+async def test_overview_ends_an_error_message_with_one_period(users: Users) -> None:
+    assert re.search(r"The provider is down \((at|from) [^)]+\)\.", await read(users, "/"))
 
 
 async def test_refused_replay_is_a_conflict(users: Users, failures: Failures) -> None:
@@ -165,6 +172,14 @@ async def test_bulk_action_skips_and_reports_an_abandoned_child(
     assert f"This run was skipped, because run {failures.dunning} has stopped waiting" in page
     run = await users.shop.runtime.runs.get(failures.abandoned)
     assert (run.state, run.replayed_as) == ("dead_lettered", None)
+
+
+async def test_retry_of_selected_runs_skips_a_replayed_run(users: Users, failures: Failures) -> None:
+    replay = await users.shop.runtime.runs.replay(failures.invalid, payload={"amount": 10})
+    await users.shop.runtime.runs.delete(replay.id)  # Retention deletes a success before a dead letter.
+    operation = await apply(users, "retry", id=[failures.invalid, failures.charge])
+    assert await list_requeued(users) == {failures.charge}
+    assert (operation["runs"], operation["skipped"]) == (1, 1)
 
 
 async def test_search_by_parent_overrides_the_skip(users: Users, failures: Failures) -> None:
