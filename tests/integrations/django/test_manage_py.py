@@ -38,6 +38,21 @@ class Production(Configuration):
     DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "runs.db"}}
     ACTORJOBS = {"jobs": ["jobs"]}
 """
+GEVENT_MANAGE = """
+from gevent import monkey
+monkey.patch_all()
+
+import os, sys
+from django.core.management import execute_from_command_line
+
+os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+execute_from_command_line(sys.argv)
+"""
+PLAIN_SETTINGS = """
+INSTALLED_APPS = ["actorjobs.integrations.django"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "runs.db"}}
+ACTORJOBS = {"jobs": ["jobs"]}
+"""
 JOBS = r"""
 import gc, os, socket, sys
 from django.core.signals import got_request_exception
@@ -102,3 +117,17 @@ def test_handlers_see_the_setup_under_reload(project: Project) -> None:
             assert [process.stdout.readline() for _ in range(3)] == [REPORT] * 3
         finally:
             process.terminate()
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [WORKER, ("shell", "-c", f"from django.core.management import call_command; call_command{WORKER}")],
+    ids=["script", "call_command"],
+)
+def test_gevent_patches_do_not_reach_the_worker(tmp_path: Path, arguments: tuple[str, ...]) -> None:
+    project = Project(tmp_path, {"manage": GEVENT_MANAGE, "settings": PLAIN_SETTINGS, "jobs": JOBS})
+    project.manage("migrate")
+    project.manage("actorjobs", "dispatch", "thread", "{}")
+    output = project.manage(*arguments)
+    assert "Processed 1 run (0 failed)" in output
+    assert "Skipping the setup" in output

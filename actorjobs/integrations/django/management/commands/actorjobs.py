@@ -14,6 +14,7 @@ from django.core import mail
 from django.core.management.base import BaseCommand, CommandError
 
 from actorjobs._support import platform
+from actorjobs._support.greenlets import is_gevent_patched
 from actorjobs.integrations.django._script import SCRIPT_VARIABLE, find_command_line, find_script, stop_if_repeating
 
 RUNTIME = "actorjobs.integrations.django.main:runtime"
@@ -37,9 +38,8 @@ class Command(BaseCommand):
         parser.add_argument("--pythonpath")
         _, arguments = parser.parse_known_args(argv[2:])
         sys.stdout.flush()
-        platform.exec_python(
-            [*PROGRAM, *arguments], _environment() | {SCRIPT_VARIABLE: shlex.join(find_command_line())}
-        )
+        environment = _environment() | self._pass_script(find_command_line())
+        platform.exec_python([*PROGRAM, *arguments], environment)
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Pass all arguments, including options, through to `actorjobs`."""
@@ -66,7 +66,7 @@ class Command(BaseCommand):
             command_line = [script, "actorjobs", *args]
             if settings_module := os.environ.get("DJANGO_SETTINGS_MODULE"):  # The script may overwrite the variable.
                 command_line.append(f"--settings={settings_module}")
-            environment[SCRIPT_VARIABLE] = shlex.join(command_line)
+            environment |= self._pass_script(command_line)
         sys.stdout.flush()
         stdout, stderr = (subprocess.PIPE if options.get(name) else None for name in ("stdout", "stderr"))
         process = subprocess.run(
@@ -82,6 +82,16 @@ class Command(BaseCommand):
         self.stderr.write(process.stderr or "", style_func=str, ending="")
         if process.returncode:
             raise CommandError(f"actorjobs exited with status {process.returncode}.", returncode=process.returncode)
+
+    def _pass_script(self, command_line: list[str]) -> dict[str, str]:
+        """Return the environment variable that makes the new interpreter repeat the script."""
+        if command_line and is_gevent_patched():
+            self.stderr.write(
+                "Skipping the setup in manage.py, because workers do not support gevent. "
+                "To keep the rest of it, do not monkey-patch for this command."
+            )
+            return {SCRIPT_VARIABLE: ""}
+        return {SCRIPT_VARIABLE: shlex.join(command_line)}
 
 
 def _environment() -> dict[str, str]:
