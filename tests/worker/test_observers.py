@@ -374,3 +374,13 @@ async def test_full_queue_drops_its_oldest_observation(monkeypatch: pytest.Monke
     async with open_observers(recorder, Recorder()) as observers:
         publish(observers, "one", "two", "three")
     assert (recorder.events, observers.dropped) == (["two", "three"], 2)
+
+
+async def test_observations_that_miss_the_shutdown_are_reported(
+    shorten: Callable[..., None], caplog: pytest.LogCaptureFixture
+) -> None:
+    shorten("CLOSE_SECONDS")
+    async with open_observers(hangs) as observers:
+        publish(observers, "one", "two", "three")
+    assert observers.dropped == 2
+    assert "and 2 pending observations were dropped" in caplog.text
