@@ -27,6 +27,7 @@ try:
 except ModuleNotFoundError as missing:
     raise ImportError("The Starlette integration requires Starlette. Install actorjobs[starlette].") from missing
 
+from actorjobs._compat.starlette import has_default_lifespan
 from actorjobs._jobs.tenant import marking_anonymous, request_tenant, tenant
 from actorjobs._runtime.external.producer import Producer
 from actorjobs._runtime.runtime import Runtime, declare_schedules, embed_worker, flush_observers
@@ -42,6 +43,9 @@ Opened: TypeAlias = Callable[[A], AbstractAsyncContextManager[Mapping[str, Any]]
 
 POLICY_VIOLATION = 1008
 """The close code for a rejected WebSocket connection."""
+
+_started_apps: set[int] = set()
+"""The IDs of the running applications, whose handlers a second runtime must not call again."""
 
 
 @overload
@@ -92,10 +96,15 @@ def lifespan(runtime: Runtime | Producer, app_lifespan: Lifespan[A] | None = Non
 async def _default_lifespan(app: object) -> AsyncGenerator[None]:
     """Call the `on_event` handlers, which FastAPI ignores once an application has a lifespan."""
     router = getattr(app, "router", None)
+    if has_default_lifespan(router) or id(app) in _started_apps:
+        yield
+        return
     await _call_handlers(getattr(router, "on_startup", ()))
+    _started_apps.add(id(app))
     try:
         yield
     finally:
+        _started_apps.discard(id(app))
         await _call_handlers(getattr(router, "on_shutdown", ()))
 
 

@@ -11,7 +11,7 @@ from unittest.mock import patch
 from urllib.parse import urlsplit
 
 import pytest
-from fastapi import FastAPI
+from fastapi import APIRouter, FastAPI
 from starlette.applications import Starlette
 
 import actorjobs as aj
@@ -132,6 +132,27 @@ async def test_event_handlers_run_in_place_of_a_lifespan(make_runtime: MakeRunti
     async with app.router.lifespan_context(app):
         await host.handler_started.wait()
     assert host.events == Host.ORDER
+
+
+@pytest.mark.parametrize("setup", ["router", "two runtimes"])
+async def test_event_handlers_run_once_per_startup(make_runtime: MakeRuntime, setup: str) -> None:
+    @asynccontextmanager
+    async def open_both(app: FastAPI) -> AsyncGenerator[None]:
+        async with lifespan(make_runtime())(app), lifespan(make_runtime())(app):
+            yield
+
+    events: list[str] = []
+    app = FastAPI(
+        lifespan=open_both if setup == "two runtimes" else None,
+        on_startup=[lambda: events.append("start")],
+        on_shutdown=[lambda: events.append("stop")],
+    )
+    if setup == "router":
+        app.include_router(APIRouter(lifespan=lifespan(make_runtime())))
+    for _ in range(2):
+        async with app.router.lifespan_context(app):
+            pass
+    assert events == ["start", "stop"] * 2
 
 
 async def test_lifespan_replaces_the_event_handlers(make_runtime: MakeRuntime) -> None:
