@@ -21,6 +21,7 @@ APP = """
         customer: str
         invoice: str
         pin: Annotated[str, Field(repr=False)]
+        currency: str = "EUR"
 
     @aj.job("billing:charge", display_fields=["invoice", "pin"])
     async def charge(charge: Charge) -> None: ...
@@ -79,6 +80,19 @@ def test_payloads_are_redacted_and_escaped(cli: Cli, monkeypatch: pytest.MonkeyP
     assert [text for text in (PIN, "cus_42", "\x1b") if text in output] == []
     monkeypatch.delenv("ACTORJOBS_APP")  # The secret fields are now unknown.
     assert "in_jan" not in cli("runs", "list")[1]
+
+
+def test_hidden_payloads_are_explained(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    dispatch(cli, "in_jan")
+    assert "--app" not in cli("runs", "list")[1]
+    monkeypatch.delenv("ACTORJOBS_APP")
+    assert "--app" in cli("runs", "list")[1]
+
+
+def test_show_omits_the_record_of_unset_fields(cli: Cli) -> None:
+    run_id = dispatch(cli, "in_jan")
+    assert cli.json("runs", "show", run_id)["run"]["unset_fields"]
+    assert "unset_fields" not in cli("runs", "show", run_id)[1]
 
 
 @pytest.mark.slow
