@@ -85,6 +85,7 @@ def test_short_secrets_are_redacted_as_whole_tokens(secret: object, text: str, e
     [
         ("max_tokens=16384 is too large. Requested tokens: 12000.", None),
         ("Usage(tokens=1.5) {'INPUT_TOKENS': 12, \"tokens\": 7} tokens != 3", None),
+        ("Got `max_tokens=4096`. Did you mean tokens=12? <Usage tokens=3>", None),
         ("https://example.org/?max_tokens=100&page=2", None),
         ("token=1234 tokens=12ab auth_tokens='1234' apitokens=1234", "token=# tokens=# auth_tokens=# apitokens=#"),
         ("https://example.org/?tokens=12ab&token=12", "https://example.org/?tokens=#&token=#"),
