@@ -87,7 +87,7 @@ def _bind_body(response: Any, name: str | None) -> Any:
     if response.is_async:
         body = get_async_body(response)
         response.streaming_content = scope.stream_async(body)
-        response._actorjobs_close_body = partial(scope.close_async, body)
+        response.actorjobs_close_body = partial(scope.close_async, body)
         response.__class__ = _build_closing_class(response.__class__)
     else:
         response.streaming_content = scope.stream(response.streaming_content)
@@ -138,7 +138,7 @@ class _BodyScope:
 
 @cache
 def _build_closing_class(response_class: type[Any]) -> type[Any]:
-    """Return a subclass that awaits `_actorjobs_close_body` when the server stops iterating.
+    """Return a subclass that awaits `actorjobs_close_body` when the server stops iterating.
 
     After a disconnect, Django closes only the iterator from `__aiter__`. It leaves the
     body to the garbage collector, which may run during another tenant's request.
@@ -150,6 +150,6 @@ def _build_closing_class(response_class: type[Any]) -> type[Any]:
                 async for chunk in chunks:
                     yield chunk
         finally:
-            await response._actorjobs_close_body()
+            await response.actorjobs_close_body()
 
     return type(response_class.__name__, (response_class,), {"__aiter__": iterate})
