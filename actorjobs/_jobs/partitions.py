@@ -12,6 +12,7 @@ of starting them. The `partition_key` module defines the format.
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
@@ -135,6 +136,9 @@ class Partitions:
         for name, queue in queues.items():
             self._add_queue(name, queue)
 
+        self._queues_by_key = self._index_queues()
+        """The queues whose runs can have each limit key or key name."""
+
         self.has_any = bool(self.partitioned_queues)
         """Whether any job or queue has limits or fair queueing."""
         self.queues_with_order = set(self.ordered_queues)
@@ -185,6 +189,19 @@ class Partitions:
         for job in self._jobs.values():
             if job.queue == name:
                 check_declared_costs(job, queue.limits)
+
+    def _index_queues(self) -> dict[str, frozenset[str]]:
+        """Return the queues of the declared keys, and of the job and queue keys that operators can limit."""
+        queues = defaultdict[str, set[str]](set)
+        for name, job in self._jobs.items():
+            queues[limit_key("job", name)].add(job.queue)
+            for spec in self._job_keys.get(name, ()):
+                queues[spec.name].add(job.queue)
+        for name in {*self._queues, *(job.queue for job in self._jobs.values())}:
+            queues[limit_key("queue", name)].add(name)
+            for spec in self._queue_keys.get(name, ()):
+                queues[spec.name].add(name)
+        return {key: frozenset(names) for key, names in queues.items()}
 
     def _check_orders(self) -> None:
         """Raise `InvalidOption` if an order is ambiguous, or its key would expose a secret."""
@@ -358,6 +375,35 @@ class Partitions:
             if rule is not None and rule.concurrency is not None:
                 return True
         return False
+
+    def record_waiting(self, queue: str, keys: Iterable[str]) -> None:
+        """Record that a queue has runs with these limit keys, as it can if a dispatch chooses the queue."""
+        for key in keys:
+            name = self._get_index_name(key)
+            queues = self._queues_by_key.get(name)
+            if queues is not None and queue not in queues:
+                self._queues_by_key[name] = queues | {queue}  # Another thread may be reading the old set.
+
+    def find_unblocked_queues(self, partition_key: str) -> set[str] | None:
+        """Return the queues in which the end of a run can unblock another run, or `None` for all queues."""
+        unblocked: set[str] = set()
+        for key in PartitionKey.parse(partition_key).limit_keys:
+            rule = self.rule(key) or NO_RULE
+            if rule.concurrency is None and rule.breaker is None:  # Only time frees a rate limit.
+                continue
+            if limit_name(key) == "tenant" and self._is_overridden(key):
+                return None
+            queues = self._queues_by_key.get(self._get_index_name(key))
+            if queues is None:  # Only a newer worker declares the key.
+                return None
+            unblocked |= queues
+        return unblocked
+
+    def _get_index_name(self, key: str) -> str:
+        return key if key in self._queues_by_key else limit_name(key)
+
+    def _is_overridden(self, key: str) -> bool:
+        return key in self.settings or limit_name(key) in self.settings
 
     def adopt(self, limits: Mapping[str, Mapping[str, Any]]) -> None:
         """Enforce a newer worker's limits for keys that this code does not declare."""
@@ -590,8 +636,7 @@ class Partitions:
         keys: list[str] = []
         for name, value in (("tenant", tenant), ("queue", queue), ("job", job)):
             key = limit_key(name, value)
-            is_limited = name in self.settings or key in self.settings
-            if value and is_limited:
+            if value and self._is_overridden(key):
                 keys.append(key)
         return keys
 

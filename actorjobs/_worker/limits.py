@@ -25,8 +25,6 @@ class LimitAwareStrategy:
         self._queue = queue
         self._unlimited_jobs = {job: version for job, version in jobs.items() if not self._partitions.is_limited(job)}
         self._has_limited_jobs = len(self._unlimited_jobs) < len(jobs)
-        self._related_queues = sorted({queue, *self._partitions.partitioned_queues})
-        """The queues whose runs may share a limit with the runs of this queue."""
         self._next_check = 0.0
         self.is_expensive = False
 
@@ -38,7 +36,8 @@ class LimitAwareStrategy:
         if self._clock.monotonic() >= self._next_check and self._notifier.may_have_limited(
             self._queue, unpartitioned=self._has_limited_jobs
         ):
-            result = await send(replace(request, partitioned=True))
+            # With `include_next_due`, even a single run is followed by another claim, which the plain runs need.
+            result = await send(replace(request, partitioned=True, include_next_due=True))
             if result.claims or result.next_due == 0:  # There may be more limited runs.
                 return result
             self._next_check = self._clock.monotonic() + CHECK_INTERVAL
@@ -51,7 +50,14 @@ class LimitAwareStrategy:
 
     def settled(self, claim: Claim) -> None:
         """Wake the pools whose runs may have been waiting for this claim's limits."""
-        if claim.partition_key:
-            self._next_check = 0.0  # A job that has moved to another queue may have left a backlog here.
-            for queue in self._related_queues:
-                self._notifier.wake(queue)
+        if not claim.partition_key:
+            return
+        if not self.is_expensive:  # A job that has moved to another queue may have left a backlog here.
+            self._next_check = 0.0
+            self._notifier.wake(self._queue)
+        queues = self._partitions.find_unblocked_queues(claim.partition_key)
+        if queues is None:
+            self._notifier.wake()
+            return
+        for queue in sorted(queues):
+            self._notifier.wake(queue)
