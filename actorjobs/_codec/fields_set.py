@@ -12,7 +12,7 @@ from pydantic import BaseModel, RootModel
 from pydantic_core import to_jsonable_python
 
 from actorjobs._codec.sets import sort_sets
-from actorjobs._model.unset_fields import Path, UnsetFields
+from actorjobs._model.unset_fields import Path, UnsetFields, is_flat
 
 
 def find_unset(value: object, written: object) -> dict[Path, set[str]]:
@@ -41,6 +41,8 @@ def _walk_models(value: Any, written: Any, path: Path) -> Iterator[tuple[Path, B
     elif written.__class__ is dict:
         if BaseModel in kind.__mro__:
             yield path, value, written
+            if is_flat(written):
+                return
             model = cast("BaseModel", value)
             children = (model.__dict__ | (model.model_extra or {})).items()
         else:

@@ -27,6 +27,7 @@ Path: TypeAlias = tuple[str | int, ...]
 NamesByPath: TypeAlias = Mapping[Path, Set[str]]
 """The names of the unset fields, by the path of their JSON object."""
 
+_CONTAINERS: Final[frozenset[type]] = frozenset({dict, list})
 _COMPRESSED: Final = "z:"
 _MIN_COMPRESSED_BYTES: Final = 64
 
@@ -111,16 +112,21 @@ def carry_unset(bitmap: str | None, old_json: str, new_json: str) -> UnsetFields
     return UnsetFields.from_names(old.find_unchanged(payload), payload, new_json)
 
 
+def is_flat(members: dict[str, Any]) -> bool:
+    """Return `True` if a JSON object contains no object or array."""
+    return _CONTAINERS.isdisjoint(map(type, members.values()))
+
+
 def _walk_objects(value: Any, path: Path = ()) -> Iterator[tuple[Path, dict[str, Any]]]:
     """Yield each object of a JSON value with its path, in the order of the bitmap."""
     keys: Any = ()
     if value.__class__ is dict:
         yield path, value
-        keys = sorted(value)
+        keys = () if is_flat(value) else sorted(value)
     elif value.__class__ is list:
         keys = range(len(value))
     for key in keys:
-        if value[key].__class__ in (dict, list):
+        if value[key].__class__ in _CONTAINERS:
             yield from _walk_objects(value[key], (*path, key))
 
 
