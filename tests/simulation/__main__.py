@@ -18,7 +18,7 @@ from tests.simulation.databases import Database, Server, Sqlite
 from tests.simulation.features import KINDS
 from tests.simulation.scenarios import Scenario, format_scenario, generate, parse_scenario, shrink
 from tests.simulation.world import simulate
-from tests.store.databases import cache_startup_work, create_database, drop_database, share_compiled_statements
+from tests.store.databases import create_database, drop_database, share_compiled_statements
 
 
 def explore(database: Database, seeds: range, kinds: Sequence[str], *, shrinks: int) -> bool:
@@ -75,7 +75,6 @@ def main() -> bool:
     gc.set_threshold(50_000)  # Most objects live for one scenario.
     with pytest.MonkeyPatch.context() as patch:
         share_compiled_statements(patch)
-        cache_startup_work(patch)
         with open_database(options.server) as database:
             if text := options.replay:
                 return replay(database, generate(int(text), options.kinds) if text.isdigit() else parse_scenario(text))

@@ -47,7 +47,7 @@ class Sqlite:
     def __init__(self) -> None:
         self._engine = sqlite._create_engine(make_url(self.url), 0, durable=False)
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(sqlite3.dbapi2, "connect", partial(sqlite3.connect, cached_statements=2000))
+            patch.setattr(sqlite3, "connect", partial(sqlite3.connect, cached_statements=2000))
             self._connection = self._engine.connect()
         self._raw: Any = self._connection.connection.driver_connection
         self._connection.begin()

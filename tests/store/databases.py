@@ -19,7 +19,6 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, c
 from sqlalchemy.orm import Session
 from sqlalchemy.util import LRUCache
 
-from actorjobs._store.schema import comparison
 from actorjobs._store.schema.tables import metadata, runs, schedules
 from actorjobs._store.sql.migrate import upgrade
 from actorjobs._store.store import Store, open_store
@@ -43,29 +42,16 @@ class _CompiledStatements(LRUCache[Any, Any]):
 
 
 def share_compiled_statements(patch: pytest.MonkeyPatch) -> None:
-    """Share compiled statements between engines, which saves a fifth of the test time."""
+    """Share compiled statements between the engines for servers, as the package does for SQLite."""
     compiled = _CompiledStatements(3000)
     init = Engine.__init__
 
     def init_sharing(self: Engine, *args: Any, **kwargs: Any) -> None:
         init(self, *args, **kwargs)
-        self.update_execution_options(compiled_cache=compiled)
+        if self.dialect.name != "sqlite":
+            self.update_execution_options(compiled_cache=compiled)
 
     patch.setattr(Engine, "__init__", init_sharing)
-
-
-def cache_startup_work(patch: pytest.MonkeyPatch) -> None:
-    """Cache the pure functions that dominate a runtime's schema check."""
-    compare_column = comparison._compare_column
-    differences: dict[object, str | None] = {}
-
-    def compare_once(expected: Any, actual: Any, dialect: Dialect) -> str | None:
-        key = (expected, actual, type(dialect), dialect.server_version_info)
-        if key not in differences:
-            differences[key] = compare_column(expected, actual, dialect)
-        return differences[key]
-
-    patch.setattr(comparison, "_compare_column", compare_once)
 
 
 def migrated_file(path: Path) -> Path:

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
+from contextlib import closing
 from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
 
 import pytest
 from fastapi import FastAPI
 from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.sql.compiler import SQLCompiler
 
 import actorjobs as aj
 from actorjobs._worker import idle
@@ -104,3 +110,38 @@ def test_clock_starts_now_or_at_the_given_time() -> None:
     assert str(JobHarness(echo, store="sqlite://", start=start).clock.now()) == "2030-01-01 00:00:00+00:00"
     with pytest.raises(aj.InvalidOption, match="time zone"):
         JobHarness(echo, store="sqlite://", start=start.replace(tzinfo=None))
+
+
+def query(path: Path, sql: str) -> list[Any]:
+    with closing(sqlite3.connect(path)) as connection:
+        return connection.execute(sql).fetchall()
+
+
+async def run_test(url: str) -> None:
+    async with JobHarness(echo, store=url, namespace="same") as harness:
+        await echo.options(idempotency_key="same").dispatch(len(url))
+        await harness.drain()
+        assert [run.result for run in await harness.runtime.runs.list()] == [len(url)]
+
+
+@pytest.mark.parametrize("name", ["new.db", "application.db", None])
+async def test_later_tests_neither_migrate_nor_compile(tmp_path: Path, name: str | None) -> None:
+    query(tmp_path / "application.db", "CREATE TABLE invoices (id INTEGER)")
+    for _ in range(2):  # A full cache may be emptied during the first test.
+        await run_test("sqlite://")
+    with (
+        patch("actorjobs._store.sql.migrate._run_migrations") as migrate,
+        patch.object(SQLCompiler, "__init__", autospec=True, side_effect=SQLCompiler.__init__) as compile_statement,
+    ):
+        await run_test(f"sqlite:///{tmp_path / name}" if name else "sqlite://")
+    assert (migrate.call_count, compile_statement.call_count) == (0, 0)
+
+
+async def test_each_file_is_a_separate_store_with_the_migrated_schema(tmp_path: Path, sqlite_template: Path) -> None:
+    schema = "SELECT sql FROM sqlite_master UNION SELECT oldest_compatible FROM actorjobs_identity ORDER BY 1"
+    store_ids: list[Any] = []
+    for name in ("first.db", "second.db", "first.db"):
+        await run_test(f"sqlite:///{tmp_path / name}")
+        assert query(tmp_path / name, schema) == query(sqlite_template, schema)
+        store_ids += query(tmp_path / name, "SELECT id FROM actorjobs_identity")
+    assert store_ids[0] == store_ids[2] != store_ids[1]

@@ -9,7 +9,9 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterator, Mapping
+from functools import cache
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 from sqlalchemy import Column, Connection, Dialect, Index, Table, text
 
@@ -17,6 +19,8 @@ from actorjobs._store.schema.columns import ADAPTERS
 from actorjobs._store.schema.tables import metadata
 
 _TYPE = re.compile(r"(?P<name>[^(]*?)(?:\((?P<size>\d+)\).*| character set .*| collate .*|\(.*)?")
+_compiled_types = WeakKeyDictionary[Dialect, dict[Column[Any], str]]()
+"""The SQL types of the columns. All SQLite stores share a dialect, so a test suite compiles them once."""
 
 
 class _ActualColumn(NamedTuple):
@@ -91,9 +95,9 @@ def _compare_table(table: Table, columns: Mapping[str, _ActualColumn], dialect: 
 def _compare_column(expected: Column[Any], actual: _ActualColumn | None, dialect: Dialect) -> str | None:
     if actual is None:
         return "is missing"
-    declared = expected.type.compile(dialect).lower()
-    family, size = _parse_type(declared, dialect)
-    actual_family, actual_size = _parse_type(actual.type, dialect)
+    declared = _compile_type(expected, dialect)
+    family, size = _parse_type(declared, dialect.name)
+    actual_family, actual_size = _parse_type(actual.type, dialect.name)
     if actual_family != family or actual_size < size:
         return f"should be {declared} but is {actual.type}"
     if expected.nullable and not actual.is_nullable:
@@ -103,12 +107,20 @@ def _compare_column(expected: Column[Any], actual: _ActualColumn | None, dialect
     return None
 
 
-def _parse_type(sql: str, dialect: Dialect) -> tuple[str, float]:
+def _compile_type(column: Column[Any], dialect: Dialect) -> str:
+    compiled = _compiled_types.setdefault(dialect, {})
+    if column not in compiled:
+        compiled[column] = column.type.compile(dialect).lower()
+    return compiled[column]
+
+
+@cache
+def _parse_type(sql: str, dialect_name: str) -> tuple[str, float]:
     """Return the family of a SQL type and its capacity within that family."""
     match = _TYPE.fullmatch(sql)
     name = match["name"] if match else sql
     size = match["size"] if match else None
-    family, fixed_size = ADAPTERS[dialect.name].type_families.get(name, (name, None))
+    family, fixed_size = ADAPTERS[dialect_name].type_families.get(name, (name, None))
     if fixed_size is not None:
         return family, fixed_size
     return family, int(size) if size else math.inf

@@ -20,16 +20,16 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakSet
 
 from anyio import CancelScope
-from sqlalchemy import Connection, Engine, create_engine, event
+from sqlalchemy import Connection, Dialect, Engine, create_engine, event
 from sqlalchemy.engine import URL
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, SQLAlchemyError
-from sqlalchemy.pool import StaticPool
+from sqlalchemy.pool import NullPool, Pool, QueuePool, StaticPool
 
 from actorjobs._store.backends.sqlite.errors import ERRORS, is_lock_error
 from actorjobs._store.backends.sqlite.file_info import NETWORK_FILE_SYSTEMS
@@ -84,6 +84,7 @@ A rebuild blocks writers, so it must finish within `LOCK_TIMEOUT_SECONDS`.
 PURGE_TIMEOUT_SECONDS = 8.0
 """The time that `wipe` waits for readers to release the write-ahead log."""
 PURGE_RETRY_SECONDS = 0.5
+MAX_COMPILED_STATEMENTS = 1500
 
 
 _open_databases: WeakSet[SqliteDatabase] = WeakSet()
@@ -351,15 +352,49 @@ async def _wait_until_done(future: asyncio.Future[Any]) -> None:
         future.exception()
 
 
+class _CompiledStatements(dict[Any, Any]):
+    """A cache for SQLAlchemy's `compiled_cache` option, which is emptied when it is full."""
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        if len(self) >= MAX_COMPILED_STATEMENTS:
+            self.clear()
+        super().__setitem__(key, value)
+
+
+_compiled_statements = _CompiledStatements()
+
+
+@cache
+def _get_dialect() -> Dialect:
+    """Return a dialect that a first connection has initialized."""
+    with suppress_instrumentation(), create_engine("sqlite://", poolclass=NullPool).connect() as connection:
+        return connection.dialect
+
+
 def _create_engine(url: URL, lock_timeout: float, *, writer: bool = True, durable: bool = True) -> Engine:
-    pool: dict[str, Any] = {"poolclass": StaticPool} if writer else {"pool_size": 2, "max_overflow": 0}
-    engine = create_engine(
-        url.set(drivername="sqlite+pysqlite"),
-        connect_args={"check_same_thread": False, "timeout": lock_timeout},
-        **pool,
-    )
+    """Create an engine that shares its compiled statements, because a test suite opens a store per test.
+
+    SQLAlchemy caches statements per dialect object, and `create_engine` always creates a new one.
+    """
+    path = ":memory:" if is_in_memory(url) else os.path.abspath(str(url.database))
+
+    def connect() -> Any:
+        if not is_in_memory(url):
+            _create_file(path)
+        return sqlite3.connect(path, check_same_thread=False, timeout=lock_timeout)
+
+    dialect = _call_without_fork(_get_dialect)
+    pool: Pool
+    if writer:
+        pool = StaticPool(connect, dialect=dialect)
+    else:
+        pool = QueuePool(connect, pool_size=2, max_overflow=0, dialect=dialect)
+    options = {"compiled_cache": _compiled_statements}
+    engine = Engine(pool, dialect, url.set(drivername="sqlite+pysqlite"), execution_options=options)
+    add_functions: Any = dialect.on_connect()
 
     def on_connect(connection: sqlite3.Connection, record: Any) -> None:
+        add_functions(connection)
         # Disable the driver's implicit transactions, because `on_begin` chooses when
         # and how to begin.
         connection.isolation_level = None
@@ -385,8 +420,6 @@ def _create_engine(url: URL, lock_timeout: float, *, writer: bool = True, durabl
         else:
             connection.exec_driver_sql("BEGIN")
 
-    if not is_in_memory(url):
-        event.listen(engine, "do_connect", lambda *_: _create_file(str(url.database)))
     event.listen(engine, "connect", on_connect)
     event.listen(engine, "begin", on_begin)
     return engine
@@ -437,7 +470,7 @@ def _create_file(path: str) -> None:
         # SQLite reports the other errors itself.
         if error.errno in (errno.EACCES, errno.EROFS) and not os.path.exists(real_path):
             raise StoreUnavailable(
-                f"The store at {os.path.abspath(path)} cannot be created, because its directory is not writable. "
+                f"The store at {path} cannot be created, because its directory is not writable. "
                 "Set ACTORJOBS_STORE_URL or Runtime(store=...) to your database, or to a file in a writable directory."
             ) from None
 
