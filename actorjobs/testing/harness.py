@@ -35,7 +35,8 @@ class JobHarness:
     with a temporary SQLite database.
 
     The harness creates the store's tables if they are missing. It uses a new namespace
-    and no broker, regardless of the environment, so tests can share a database.
+    and no broker, regardless of the environment, so tests can share a database. On
+    SQLite, only the first harness of a process runs the migrations.
 
     Attributes:
         clock: The `VirtualClock` that drives the runtime.

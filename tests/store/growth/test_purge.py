@@ -6,6 +6,7 @@ import asyncio
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -15,7 +16,7 @@ from actorjobs._runtime.internals import get_store
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.retention import DETAIL_FACTOR, RESTART_SECONDS, WINDOW_FACTOR, Retention
 from actorjobs._store.schema.tables import audit_log, backlog, batches, dependencies, limit_keys, runs, streams
-from actorjobs._store.store import Store
+from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import VirtualClock
 from actorjobs._worker.recovery.lease import Lease
 from tests.conftest import MakeRuntime
@@ -58,6 +59,20 @@ async def test_backlog_starves_no_other_kind_of_record(store: Store, clock: Virt
         await clock.advance(RESTART_SECONDS)
     for in_batch in (runs.c.batch.is_(None), runs.c.batch.is_not(None)):
         assert 0 < await count_rows(store, runs, in_batch) < 100
+
+
+async def test_sqlite_skips_the_sweeps_that_have_nothing_to_delete(sqlite_url: str, clock: VirtualClock) -> None:
+    store = await open_store(sqlite_url, namespace="default", clock=clock)
+    try:
+        await add_runs(store, 3)
+        keep = dict.fromkeys(KEEP_NOTHING, AGE.total_seconds())
+        with patch.object(store._database, "read", wraps=store._database.read) as read:
+            assert await purge(store, keep) == 0
+        assert read.call_count <= 4
+        await clock.advance(1)
+        assert await purge(store, keep) == 3
+    finally:
+        await store.close()
 
 
 async def test_failing_sweep_stops_no_other(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
