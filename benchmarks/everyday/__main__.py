@@ -67,7 +67,7 @@ def _format(value: float | None) -> str:
 
 
 def _is_available(workload: Workload, system: System) -> bool:
-    reason = servers.missing([workload.store, system.broker])
+    reason = servers.missing([workload.store, workload.broker, system.broker])
     if system.environment is not None and not is_installed(system.environment):
         reason = missing_reason(system.environment, command="benchmarks.everyday")
     if reason is not None:

@@ -52,11 +52,15 @@ if SETTINGS.is_large:
     CATALOG = [{"id": number, "name": f"row {number}"} for number in range(200_000)]
 
 
+def record_start(number: int) -> None:
+    os.write(_starts, START.pack(number, os.getpid(), time.monotonic()))
+
+
 def perform(number: int, data: dict[str, Any]) -> dict[str, Any] | None:
     """Check the payload, record the start, and return the payload if it is large."""
     if data != PAYLOAD:
         raise ValueError(f"Run {number} received the wrong payload.")
-    os.write(_starts, START.pack(number, os.getpid(), time.monotonic()))
+    record_start(number)
     while os.fstat(_starts).st_size < SETTINGS.barrier * START.size:
         time.sleep(0.05)
     return data if SETTINGS.payload_bytes else None

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import uuid
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, NullPool, create_engine, make_url, text
 
+from benchmarks.everyday.collector import Collector
 from benchmarks.everyday.protocol import START, VARIABLE, Settings
 from benchmarks.harness import servers
 from benchmarks.harness.builds import build_directory
@@ -27,7 +29,7 @@ from benchmarks.harness.environments import interpreter_path
 from benchmarks.harness.plan import DIRECTORY, bare_environment
 from benchmarks.harness.trial import STOP_SECONDS, TrialFailed
 from benchmarks.reporting import machine
-from benchmarks.systems import MARIADB, POSTGRESQL, SQLITE, VALKEY
+from benchmarks.systems import MARIADB, POSTGRESQL, RABBITMQ, SQLITE, VALKEY
 
 TIMEOUT_SECONDS = 300.0
 _DRIVERS = {POSTGRESQL: "postgresql+psycopg", MARIADB: "mysql+pymysql", SQLITE: "sqlite"}
@@ -68,6 +70,9 @@ CELERY = System(
     prepare=None,
     worker="celery --quiet --app {app}:app worker --pool prefork --concurrency {concurrency} --loglevel warning",
     broker=VALKEY,
+)
+FASTSTREAM = System(
+    name="FastStream", module="faststream", succeeded=None, environment="faststream-otel", broker=RABBITMQ
 )
 HUEY = System(
     name="Huey",
@@ -128,10 +133,17 @@ class Deployment:
         settings = self.settings._replace(command=command, **overrides)._asdict()
         fields = settings | {"module": system.module, "app": f"benchmarks.everyday.systems.{system.module}"}
         python = sys.executable if system.environment is None else interpreter_path(system.environment)
+        variables = bare_environment() | {VARIABLE: json.dumps(settings), "C_FORCE_ROOT": "1"}
+        if settings["collector"]:
+            variables |= {
+                "OTEL_EXPORTER_OTLP_ENDPOINT": settings["collector"],
+                "OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf",
+                "OTEL_BSP_SCHEDULE_DELAY": "1000",  # Each turn waits for its last batch of spans.
+            }
         with self._log.open("ab") as log:
             process = subprocess.Popen(
                 [python, "-m", *(argument.format(**fields) for argument in arguments.split())],
-                env=bare_environment() | {VARIABLE: json.dumps(settings), "C_FORCE_ROOT": "1"},
+                env=variables,
                 cwd=build_directory(system.build),
                 stdin=subprocess.PIPE,
                 stdout=log if command == "work" else subprocess.PIPE,
@@ -185,13 +197,20 @@ class Deployment:
         numbers = sorted(start.number for start in self.starts())
         self.check(numbers == list(range(self.dispatched)), "Expected every run to start exactly once.")
 
+    def wait_until_traced(self, worker: Process, collector: Collector) -> None:
+        """Wait until the client and the worker have exported the spans of every run."""
+        self._wait(worker, collector.count_traces, self.dispatched, "been traced")
+
     def count_succeeded(self) -> int:
         return int(self.query(f"SELECT count(*) FROM {self.system.succeeded}")[0])
+
+    def read_output(self) -> str:
+        return self._log.read_text(encoding="utf-8", errors="replace")
 
     def check(self, condition: bool, message: str) -> None:
         """Fail the workload with the end of the processes' output, unless `condition` holds."""
         if not condition:
-            output = self._log.read_text(encoding="utf-8", errors="replace")[-1500:].strip()
+            output = self.read_output()[-1500:].strip()
             raise TrialFailed(f"{message}\n{output}".strip())
 
     def _wait(self, worker: Process, count: Callable[[], int], expected: int, state: str) -> None:
@@ -228,7 +247,11 @@ def deploy(system: System, store: str, **options: Any) -> Generator[Deployment]:
             url = str(asyncio.run(servers.create_database(store)))
             stack.callback(lambda: asyncio.run(servers.drop_database(url)))
         settings = Settings(store=url, starts=str(directory / "starts"), **options)
-        if system.broker is not None:
+        if system.broker == RABBITMQ:
+            namespace = f"bench_{uuid.uuid4().hex[:8]}"
+            settings = settings._replace(broker=servers.server_url(RABBITMQ) or "", prefix=namespace)
+            stack.callback(_delete_queues, settings)
+        elif system.broker == VALKEY:
             settings = settings._replace(broker=servers.server_url(system.broker) or "", prefix=f"{directory.name}:")
             stack.callback(_delete_keys, settings)
         engine = create_engine(
@@ -239,6 +262,12 @@ def deploy(system: System, store: str, **options: Any) -> Generator[Deployment]:
             deployment.run("prepare", arguments=system.prepare)
         deployment.query("CREATE TABLE orders (id integer)")
         yield deployment
+
+
+def _delete_queues(settings: Settings) -> None:
+    """Delete an actorjobs namespace, or a peer's queue of the same name."""
+    asyncio.run(servers.delete_namespace(settings.broker, settings.prefix, ["default"]))
+    asyncio.run(servers.delete_from_broker(settings.broker, [settings.prefix], []))
 
 
 def _delete_keys(settings: Settings) -> None:

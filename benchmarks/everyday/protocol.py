@@ -8,6 +8,8 @@ from typing import NamedTuple
 VARIABLE = "BENCHMARK_SETTINGS"
 STORM_ATTEMPTS = 5
 """The attempts of each run in a retry storm. Only the last one succeeds."""
+LOG_LINES = ("Processing order %d.", "Order %d is ready to ship.")
+"""The lines that each run of `production` logs, with a placeholder for its number."""
 START = struct.Struct("qqd")
 """The record that a handler appends: the run's number, the PID and the monotonic time."""
 
@@ -20,7 +22,9 @@ class Settings(NamedTuple):
     """The path of the file to which handlers append their `START` records."""
     broker: str = ""
     prefix: str = ""
-    """The prefix of the keys in the broker."""
+    """The prefix of the keys or queues in the broker."""
+    collector: str = ""
+    """The URL to which telemetry is exported over OTLP."""
     command: str = ""
     concurrency: int = 10
     payload_bytes: int = 0
@@ -30,5 +34,9 @@ class Settings(NamedTuple):
     """The number of runs that must have started before any handler returns."""
     fan_out: int = 0
     """The number of children of a durable run."""
+    limited_queues: int = 0
+    """The number of queues that each have a job with a limit."""
+    is_ordered: bool = False
+    """Whether the limits are `Ordered` instead of `Rate`."""
     cutoff: float = 0.0
     """The Unix time before which `purge` deletes finished runs."""

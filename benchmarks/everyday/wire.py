@@ -1,4 +1,4 @@
-"""Count PostgreSQL statements on the wire, which needs no server extension."""
+"""Count PostgreSQL statements and round trips on the wire, which needs no server extension."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _STATEMENT_ENDS = {b"C", b"E", b"I", b"s"}
 
 
 class Proxy(socketserver.ThreadingTCPServer):
-    """A proxy that counts the statements that a server has finished, including `BEGIN` and `COMMIT`."""
+    """A proxy that counts round trips and finished statements, including `BEGIN` and `COMMIT`."""
 
     daemon_threads = True
 
@@ -29,11 +29,13 @@ class Proxy(socketserver.ThreadingTCPServer):
         self.target = (target.host, target.port or 5432)
         self.url = target.set(host="127.0.0.1", port=self.server_address[1]).render_as_string(hide_password=False)
         self.statements = 0
+        self.round_trips = 0
         self.lock = threading.Lock()
 
 
 class _Connection(socketserver.BaseRequestHandler):
     server: Proxy
+    _is_awaiting_response = False
 
     def handle(self) -> None:
         with suppress(OSError), socket.create_connection(self.server.target) as upstream:
@@ -45,6 +47,8 @@ class _Connection(socketserver.BaseRequestHandler):
                     kind, length = _HEADER.unpack(header)
                     with self.server.lock:
                         self.server.statements += kind in _STATEMENT_ENDS
+                        self.server.round_trips += self._is_awaiting_response
+                        self._is_awaiting_response = False
                     self.request.sendall(header + responses.read(length - 4))
 
     def _forward_requests(self, upstream: socket.socket) -> None:
@@ -53,6 +57,8 @@ class _Connection(socketserver.BaseRequestHandler):
                 if data in _ENCRYPTION_REQUESTS:
                     self.request.sendall(b"N")  # Encrypted responses could not be counted.
                 else:
+                    with self.server.lock:
+                        self._is_awaiting_response = True
                     upstream.sendall(data)
             upstream.shutdown(socket.SHUT_WR)
 

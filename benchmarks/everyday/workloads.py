@@ -14,8 +14,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 
+from benchmarks.everyday.collector import collect_traces
 from benchmarks.everyday.deployment import (
     CELERY,
+    FASTSTREAM,
     HUEY,
     PGQUEUER,
     PROCRASTINATE,
@@ -25,12 +27,12 @@ from benchmarks.everyday.deployment import (
     deploy,
     stop,
 )
-from benchmarks.everyday.protocol import STORM_ATTEMPTS
+from benchmarks.everyday.protocol import LOG_LINES, STORM_ATTEMPTS
 from benchmarks.everyday.wire import counting_proxy
 from benchmarks.harness import servers
 from benchmarks.harness.trial import TrialFailed
 from benchmarks.reporting import machine
-from benchmarks.systems import MARIADB, POSTGRESQL, SQLITE
+from benchmarks.systems import MARIADB, POSTGRESQL, RABBITMQ, SQLITE
 
 Results = dict[str, float]
 Turns = Generator[Results, None, None]
@@ -44,6 +46,8 @@ STEPS_PER_GENERATION = 4
 SETTLE_SECONDS = 0.05
 """The time allowed for work that follows a dispatch, such as its notification."""
 TRICKLE_SECONDS = 0.01
+QUIET_SECONDS = 0.2
+"""The interval between runs in a quiet queue. PgQueuer buffers outcomes for about half of it."""
 STEADY_RATE = 50
 """The runs per second during a backup."""
 _BYTES = {
@@ -55,6 +59,10 @@ _BYTES = {
     "WHERE instr(table_name, database())",
 }
 _PURGE_LAG = "SELECT `count` FROM information_schema.innodb_metrics WHERE name = 'trx_rseg_history_len'"
+_SESSIONS = (
+    "SELECT pid FROM pg_stat_activity "
+    "WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()"
+)
 _TABLES = "SELECT relid::regclass::text FROM pg_stat_user_tables"
 
 
@@ -338,8 +346,79 @@ def payload(system: System, size: Size) -> Turns:
                 "CPU per run, client, worker and server, ms": 1000 * cpu / count,
                 "CPU per run, client, ms": 1000 * client_cpu / count,
             }
-        correct = int(deployment.run("count_results"))
-        deployment.check(correct == deployment.dispatched, f"Expected {deployment.dispatched} results, got {correct}.")
+        _check_results(deployment)
+
+
+def production(system: System, size: Size) -> Turns:
+    if system is not FASTSTREAM:
+        worker_command = "actorjobs worker {app}:runtime --log-level info"
+        system = replace(system, module="actorjobs_production", worker=worker_command, broker=RABBITMQ)
+    count = size.scaled(300)
+    with (
+        collect_traces() as collector,
+        deploy(system, POSTGRESQL, concurrency=50, collector=collector.url) as deployment,
+    ):
+        worker = deployment.start_worker()
+        client = deployment.start("burst")
+        for turn in range(1 + 2 * size.repeat):
+            server_seconds = _time_sessions(deployment)
+            before = machine.precise_cpu_seconds(client.pid, worker.pid)
+            deployment.request(client, count)
+            deployment.wait_until_succeeded(worker)
+            deployment.wait_until_traced(worker, collector)
+            cpu = machine.precise_cpu_seconds(client.pid, worker.pid) - before
+            results = {
+                "CPU per run, client and worker, ms": 1000 * cpu / count,
+                "CPU per run, database, ms": 1000 * server_seconds() / count,
+            }
+            yield results if turn else {}  # The first turn warms up.
+        stop(worker)
+        output = deployment.read_output()
+        lines = (line % number for number in range(deployment.dispatched) for line in LOG_LINES)
+        deployment.check(all(line in output for line in lines), "Expected every log line in the worker's output.")
+        if system is not FASTSTREAM:
+            _check_results(deployment)
+
+
+def limits(command: str, system: System, size: Size, *, queues: int, ordered: bool = False) -> Turns:
+    """Measure runs that arrive one at a time, so that they cannot share a claim."""
+
+    def perform_runs(client: Process, worker: Process, interval_seconds: float) -> None:
+        for _ in range(count):
+            started_at = deployment.request(client, 1)
+            deployment.wait_until_succeeded(worker)
+            time.sleep(max(started_at + interval_seconds - time.monotonic(), SETTLE_SECONDS))
+
+    def warm_up(store: str) -> tuple[Process, Process]:
+        worker = deployment.start_worker(store=store)
+        client = deployment.start(command, store=store)
+        perform_runs(client, worker, 0)
+        return client, worker
+
+    if system is not PGQUEUER:
+        system = replace(system, module="actorjobs_limits")
+    count = queues * size.scaled(16 // queues)  # Every turn uses every queue.
+    with deploy(system, POSTGRESQL, limited_queues=queues, is_ordered=ordered) as deployment:
+        # Separate processes use the proxy, so that the proxy does not affect the CPU time.
+        with counting_proxy(deployment.settings.store) as proxy:
+            client, worker = warm_up(proxy.url)
+            round_trips = proxy.round_trips
+            statements = proxy.statements
+            perform_runs(client, worker, QUIET_SECONDS)
+            results = {
+                "round trips per run": (proxy.round_trips - round_trips) / count,
+                "statements per run": (proxy.statements - statements) / count,
+            }
+            stop(client)
+            stop(worker)
+        client, worker = warm_up(deployment.settings.store)
+        yield results
+        for _ in range(size.repeat):
+            server_seconds = _time_sessions(deployment)
+            before = machine.precise_cpu_seconds(worker.pid)
+            perform_runs(client, worker, QUIET_SECONDS)
+            cpu = machine.precise_cpu_seconds(worker.pid) - before + server_seconds()
+            yield {"CPU per run, worker and database, ms": 1000 * cpu / count}
 
 
 def cold(system: System, size: Size) -> Turns:
@@ -439,6 +518,25 @@ def _drain(deployment: Deployment) -> None:
     stop(worker)
 
 
+def _check_results(deployment: Deployment) -> None:
+    correct = int(deployment.run("count_results"))
+    deployment.check(correct == deployment.dispatched, f"Expected {deployment.dispatched} results, got {correct}.")
+
+
+def _time_sessions(deployment: Deployment) -> Callable[[], float]:
+    """Return a function that reads the CPU seconds of a system's sessions since this call.
+
+    The whole server's time would include the driver's queries and other systems' polls.
+    """
+
+    def read() -> dict[int, float]:
+        return {pid: machine.precise_cpu_seconds(pid) for pid in deployment.query(_SESSIONS)}
+
+    _postgres_pid()  # This rejects a remote server, whose PIDs mean nothing here.
+    before = read()
+    return lambda: sum(seconds - before.get(pid, 0.0) for pid, seconds in read().items())
+
+
 def _median_latency(deployment: Deployment, times: Sequence[float]) -> float:
     """Return the median seconds until the latest runs started, given their dispatch times."""
     starts = sorted(deployment.starts())[-len(times) :]
@@ -480,6 +578,7 @@ class Workload:
     turns: Callable[[System, Size], Turns]
     store: str
     peers: tuple[System, ...] = ()
+    broker: str | None = None
 
 
 WORKLOADS = (
@@ -500,6 +599,10 @@ WORKLOADS = (
     Workload("trickle", trickle, SQLITE, (HUEY,)),
     Workload("result", result, POSTGRESQL),
     Workload("payload", payload, POSTGRESQL, (HUEY,)),
+    Workload("production", production, POSTGRESQL, (FASTSTREAM,), broker=RABBITMQ),
+    Workload("one-limit", partial(limits, "single", queues=1), POSTGRESQL, (PGQUEUER,)),
+    Workload("eight-limits", partial(limits, "limited", queues=8), POSTGRESQL, (PGQUEUER,)),
+    Workload("eight-ordered", partial(limits, "limited", queues=8, ordered=True), POSTGRESQL),
     Workload("cold", cold, POSTGRESQL, (CELERY, PROCRASTINATE)),
     Workload("startup", startup, SQLITE),
     Workload("retries", retries, POSTGRESQL),

@@ -17,6 +17,8 @@ _FAILURE = "failed.txt"
 _UVLOOP = "uvloop>=0.21,<1"
 """`actorjobs worker` uses uvloop if it is installed, so every asyncio peer gets it too."""
 _DJANGO = "django>=5.2,<7"
+_FASTSTREAM = ("faststream[rabbit]>=0.7.8,<0.8", "aio-pika>=10.2,<11", _UVLOOP)
+_OTLP = ("opentelemetry-sdk>=1.46,<1.47", "opentelemetry-exporter-otlp-proto-http>=1.46,<1.47")
 _VERSIONS = ("3.14", "3.13", "3.12", "3.11")
 
 
@@ -35,7 +37,8 @@ class Environment:
 ENVIRONMENTS = {
     "dramatiq": Environment(("dramatiq[rabbitmq]>=2.2.1,<2.3", "pika>=1.4.4,<1.5")),
     "taskiq": Environment(("taskiq>=0.13,<0.14", "taskiq-aio-pika>=0.6.1,<0.7", "aio-pika>=10.2,<11", _UVLOOP)),
-    "faststream": Environment(("faststream[rabbit]>=0.7.8,<0.8", "aio-pika>=10.2,<11", _UVLOOP)),
+    "faststream": Environment(_FASTSTREAM),
+    "faststream-otel": Environment((*_FASTSTREAM, *_OTLP, "pydantic>=2.14,<2.15")),
     "celery": Environment(("celery>=5.7,<5.8", "kombu>=5.7,<5.8")),
     "celery-redis": Environment(("celery[redis]>=5.7,<5.8", "kombu>=5.7,<5.8")),
     # celery-batches does not support Celery 5.7.

@@ -339,6 +339,7 @@ def test_presets_cover_stores_and_brokers() -> None:
     assert {system.environment for system in all_peers()} | {
         "dbos",
         "huey",
+        "faststream-otel",
         "celery-batches",
         "celery-redis",
     } == set(ENVIRONMENTS)

@@ -8,11 +8,13 @@ from dataclasses import replace
 
 import psycopg
 import pytest
+from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
 
 from benchmarks.everyday.__main__ import build_rows, measure
-from benchmarks.everyday.deployment import ACTORJOBS, HUEY, System, deploy
+from benchmarks.everyday.collector import Collector
+from benchmarks.everyday.deployment import ACTORJOBS, HUEY, Deployment, System, deploy
 from benchmarks.everyday.wire import counting_proxy
-from benchmarks.everyday.workloads import WORKLOADS, Size, Turns, Workload, duplicates
+from benchmarks.everyday.workloads import WORKLOADS, Size, Turns, Workload, duplicates, production
 from benchmarks.harness import servers
 from benchmarks.harness.plan import ROOT
 from benchmarks.harness.trial import TrialFailed
@@ -54,6 +56,52 @@ def test_proxy_counts_each_statement_once(postgres_server: str) -> None:
         assert proxy.statements == 5
 
 
+def test_proxy_counts_one_round_trip_for_statements_that_are_sent_together(postgres_server: str) -> None:
+    with counting_proxy(postgres_server) as proxy, psycopg.connect(proxy.url, autocommit=True) as connection:
+        before = proxy.round_trips
+        connection.execute("SELECT repeat('C', 100000); SELECT 2")
+        connection.execute("SELECT 3")
+        assert proxy.round_trips - before == 2
+
+
+def test_a_trace_counts_only_with_a_producer_and_a_successful_consumer() -> None:
+    error = Status(code=Status.STATUS_CODE_ERROR)
+    with Collector() as collector:
+        collector.record(Span(trace_id=b"a", kind=Span.SPAN_KIND_PRODUCER))
+        collector.record(Span(trace_id=b"a", kind=Span.SPAN_KIND_CONSUMER, status=error))
+        collector.record(Span(trace_id=b"b", kind=Span.SPAN_KIND_CONSUMER))
+        assert collector.count_traces() == 0
+        collector.record(Span(trace_id=b"b", kind=Span.SPAN_KIND_PRODUCER))
+        assert collector.count_traces() == 1
+
+
+@pytest.mark.long
+def test_logs_that_are_not_stored_fail_verification(
+    postgres_server: str, rabbitmq_server: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run_without_logs(deployment: Deployment, command: str, **options: str) -> str:
+        if command == "count_results":
+            deployment.query("UPDATE actorjobs_attempts SET log = NULL")
+        return run(deployment, command, **options)
+
+    if servers.process(POSTGRESQL) is None:
+        pytest.skip("the PostgreSQL process is not visible")
+    run = Deployment.run
+    monkeypatch.setattr(Deployment, "run", run_without_logs)
+    with pytest.raises(TrialFailed, match="Expected 9 results, got 0"):
+        list(production(ACTORJOBS, Size(1, 0.01)))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ordered", [False, True])
+def test_each_limited_queue_has_its_own_limit(ordered: bool) -> None:
+    system = replace(ACTORJOBS, module="actorjobs_limits")
+    with deploy(system, SQLITE, limited_queues=8, is_ordered=ordered) as deployment:
+        deployment.request(deployment.start("limited"), 8)
+        assert len(deployment.query("SELECT DISTINCT queue FROM actorjobs_runs")) == 8
+        assert len(deployment.query("SELECT DISTINCT partition_key FROM actorjobs_runs")) == 8
+
+
 @pytest.mark.long
 def test_a_run_that_is_performed_twice_fails_verification() -> None:
     with deploy(ACTORJOBS, SQLITE) as deployment:
@@ -76,7 +124,7 @@ def test_duplicates_that_create_runs_fail_verification(postgres_server: str) -> 
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_every_workload_runs(postgres_server: str) -> None:
+def test_every_workload_runs(postgres_server: str, rabbitmq_server: str) -> None:
     if servers.process(POSTGRESQL) is None:
         pytest.skip("the PostgreSQL process is not visible")
     command = [sys.executable, "-m", "benchmarks.everyday", "--repeat", "1", "--scale", "0.02"]

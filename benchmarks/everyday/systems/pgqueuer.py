@@ -34,12 +34,23 @@ async def work() -> None:
     _, queries = await _connect()
     queuer = pgqueuer.PgQueuer(queries.driver)
     queuer.entrypoint("work")(perform)
+    for index in range(SETTINGS.limited_queues):  # PgQueuer has neither queues nor rate limits.
+        queuer.entrypoint(f"limited-{index}", concurrency_limit=1)(perform)
     await queuer.qm.run(batch_size=SETTINGS.concurrency)
 
 
 async def single() -> None:
     _, queries = await _connect()
     await application.serve_async(lambda number: queries.enqueue("work", _encode(number)))
+
+
+async def limited() -> None:
+    async def request(number: int | None) -> None:
+        assert number is not None
+        await queries.enqueue(f"limited-{number % SETTINGS.limited_queues}", _encode(number))
+
+    _, queries = await _connect()
+    await application.serve_async(request)
 
 
 async def bulk() -> None:

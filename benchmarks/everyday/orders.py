@@ -1,0 +1,66 @@
+"""The typed payload and the handler that all systems share in `production`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime
+from decimal import Decimal
+from random import Random
+from typing import Any, Literal
+from uuid import UUID
+
+from pydantic import BaseModel
+
+from benchmarks.everyday import application
+from benchmarks.everyday.protocol import LOG_LINES
+
+TENANT = "acme"
+
+
+class Item(BaseModel):
+    sku: str
+    title: str
+    quantity: int
+    price: Decimal
+    note: str | None = None
+
+
+class Order(BaseModel):
+    number: int
+    customer: UUID
+    email: str
+    status: Literal["open", "paid"]
+    placed_at: datetime
+    items: list[Item]
+    metadata: dict[str, Any]
+
+
+_random = Random(1)
+_ITEMS = [
+    Item(sku=_random.randbytes(6).hex(), title=_random.randbytes(21).hex(), quantity=1, price=Decimal("24.50"))
+    for _ in range(15)
+]
+
+
+def build_order(number: int | None) -> Order:
+    """Return the order of a run, which is about 2 kB of JSON."""
+    assert number is not None
+    return Order(
+        number=number,
+        customer=UUID(int=number),
+        email="ada@example.org",
+        status="paid",
+        placed_at=datetime(2026, 1, 1, tzinfo=UTC),
+        items=_ITEMS,
+        metadata={"channel": "web"},
+    )
+
+
+def perform(order: Order, tenant: str | None, log: Callable[..., object]) -> Order:
+    """Check the items and the tenant, record the start, log, and return the order."""
+    if order.items != _ITEMS or tenant != TENANT:
+        raise ValueError(f"Run {order.number} received the wrong payload or tenant.")
+    application.record_start(order.number)
+    for line in LOG_LINES:
+        log(line, order.number)
+    return order
