@@ -6,6 +6,7 @@ import asyncio
 import sqlite3
 from contextlib import closing
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -16,6 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.sql.compiler import SQLCompiler
 
 import actorjobs as aj
+from actorjobs._store.backends.sqlite import template
 from actorjobs._worker import idle
 from actorjobs.integrations.fastapi import lifespan
 from actorjobs.testing.harness import JobHarness
@@ -145,3 +147,12 @@ async def test_each_file_is_a_separate_store_with_the_migrated_schema(tmp_path: 
         assert query(tmp_path / name, schema) == query(sqlite_template, schema)
         store_ids += query(tmp_path / name, "SELECT id FROM actorjobs_identity")
     assert store_ids[0] == store_ids[2] != store_ids[1]
+
+
+async def test_driver_needs_no_iterdump(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Connection(sqlite3.Connection):
+        iterdump: Any = None  # As in pysqlite3, which applications substitute to get a newer SQLite.
+
+    monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=Connection))
+    template._dump_template.cache_clear()
+    await run_test("sqlite://")

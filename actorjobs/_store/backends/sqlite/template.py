@@ -20,14 +20,23 @@ def copy_template(connection: Connection) -> None:
     raw: Any = connection.connection.driver_connection
     if raw.execute("SELECT 1 FROM sqlite_master WHERE name GLOB 'actorjobs_*'").fetchall():
         return
-    for statement in _dump_template():
-        raw.execute(statement)
+    for statement, parameters in _dump_template():
+        raw.execute(statement, parameters)
     connection.execute(update(identity).values(id=str(uuid4())))
 
 
 @cache
-def _dump_template() -> list[str]:
+def _dump_template() -> list[tuple[str, tuple[Any, ...]]]:
+    """Return the statements and their parameters, without `iterdump`, which pysqlite3 lacks."""
     with closing(sqlite3.connect(":memory:")) as template:
         with create_engine("sqlite://", creator=lambda: template, poolclass=StaticPool).begin() as connection:
             upgrade(connection)
-        return [statement for statement in template.iterdump() if statement.startswith(("CREATE", "INSERT"))]
+        statements: list[tuple[str, tuple[Any, ...]]] = []
+        schema = "SELECT type, name, sql FROM sqlite_master WHERE name NOT GLOB 'sqlite_*' ORDER BY rowid"
+        for kind, name, sql in template.execute(schema).fetchall():
+            statements.append((sql, ()))
+            if kind == "table":
+                for row in template.execute(f"SELECT * FROM {name}"):
+                    placeholders = ", ".join("?" * len(row))
+                    statements.append((f"INSERT INTO {name} VALUES ({placeholders})", row))
+        return statements
