@@ -43,7 +43,7 @@ class IdleCheck:
     """A check for claims, attempts, and writes that are in flight."""
 
     def __init__(
-        self, worker: Worker, *, writer: GroupCommitWriter, resolver: DependencyResolver, expects_io: bool
+        self, worker: Worker, *, writer: GroupCommitWriter, resolver: DependencyResolver, has_harness: bool
     ) -> None:
         self._store = worker.services.store
         self._writer = writer
@@ -53,7 +53,8 @@ class IdleCheck:
         self._is_dirty = False
         self._settled_at_recheck = 0
         self._settled_at_wait = 0
-        self._expects_io = expects_io
+        self._settled_at_wake = 0
+        self._has_harness = has_harness
         self._stalled: set[RunningAttempt] = set()
         """The running attempts that have exceeded `IO_SECONDS`, which are not waited for again."""
 
@@ -87,7 +88,7 @@ class IdleCheck:
             Whether a search has begun, so that the caller must wait until idle again.
         """
         services = self._worker.services
-        settled = sum(pool.load.settled for pool in self._worker.pools)
+        settled = self._count_settled()
         if settled == self._settled_at_recheck or not services.registry.partitions.has_order:
             return False
         self._settled_at_recheck = settled
@@ -113,6 +114,11 @@ class IdleCheck:
                 idle_iterations = 0
                 stalled = 0.0
                 await asyncio.sleep(0 if self._is_quiet() else POLL_INTERVAL)
+            elif self._has_harness and self._count_settled() != self._settled_at_wake:
+                # A handler may have made runs due without a notification, as a dispatch on a plain connection does.
+                self._settled_at_wake = self._count_settled()
+                self._worker.services.notifier.wake()
+                idle_iterations = 0
             elif self._has_runs() and stalled < self._stall_timeout():
                 idle_iterations = 0
                 started_at = self._loop.time()
@@ -126,10 +132,13 @@ class IdleCheck:
 
     def _stop_clock_after_attempts(self) -> None:
         """Make the clock pause for maintenance if a task may have been waiting for these attempts."""
-        settled = sum(pool.load.settled for pool in self._worker.pools)
+        settled = self._count_settled()
         if settled != self._settled_at_wait and self._worker.maintenance.is_waiting_for_run:
             self._worker.services.clock.call_later(0, self.mark_dirty)
         self._settled_at_wait = settled
+
+    def _count_settled(self) -> int:
+        return sum(pool.load.settled for pool in self._worker.pools)
 
     def _is_active(self) -> bool:
         worker = self._worker
@@ -157,7 +166,7 @@ class IdleCheck:
 
     def _may_await_io(self, attempt: RunningAttempt) -> bool:
         supervisor = attempt.supervisor
-        return self._expects_io and not (supervisor and supervisor.is_waiting)
+        return self._has_harness and not (supervisor and supervisor.is_waiting)
 
 
 def _is_computing(attempt: RunningAttempt) -> bool:

@@ -156,3 +156,20 @@ async def test_driver_needs_no_iterdump(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=Connection))
     template._dump_template.cache_clear()
     await run_test("sqlite://")
+
+
+@pytest.mark.parametrize("limits", [[], [aj.Rate(100, per=1)]], ids=["unlimited", "rate"])
+async def test_drain_performs_runs_that_handlers_dispatch_on_a_connection(sqlite_url: str, limits: Any) -> None:
+    performed: list[int] = []
+
+    async def countdown(number: int) -> None:
+        performed.append(number)
+        if number:
+            async with harness.runtime.store.engine.begin() as connection:
+                await jobs[number % 2].options(tx=connection).dispatch(number - 1)
+
+    jobs = [aj.job(f"harness:{queue}", queue=queue, limits=limits)(countdown) for queue in ("a", "b")]
+    async with JobHarness(*jobs, store=sqlite_url) as harness:
+        await jobs[0].dispatch(5)
+        await harness.drain()
+        assert performed == [5, 4, 3, 2, 1, 0]
