@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 
+from actorjobs._engine.events import TERMINAL_EVENTS, Subscriber
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
+from actorjobs._model.run import Observation
 
 CHECK_INTERVAL = 1.0
 """Seconds between checks for limited runs in a queue that has no limits of its own.
@@ -61,3 +63,14 @@ class LimitAwareStrategy:
             return
         for queue in sorted(queues):
             self._notifier.wake(queue)
+
+
+class OrderWaker(Subscriber):
+    """A subscriber that wakes the queues when this process ends a run that may head an order."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+
+    def changed(self, change: Observation) -> None:
+        if change.event in TERMINAL_EVENTS and self._services.registry.partitions.has_order:
+            self._services.notifier.wake()

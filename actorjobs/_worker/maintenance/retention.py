@@ -35,8 +35,6 @@ async def expire(services: Services) -> bool:
     expired = await services.store.retention.expire(EXPIRE_LIMIT)
     for run in expired:
         services.events.run_changed("expired", run)
-    if expired and services.registry.partitions.has_order:
-        services.notifier.wake()  # An expired run may have blocked its key.
     return len(expired) == EXPIRE_LIMIT
 
 
