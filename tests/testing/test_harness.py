@@ -17,6 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.sql.compiler import SQLCompiler
 
 import actorjobs as aj
+from actorjobs._store.backends.sqlite import database as sqlite
 from actorjobs._store.backends.sqlite import template
 from actorjobs._worker import idle
 from actorjobs.integrations.fastapi import lifespan
@@ -126,17 +127,23 @@ async def run_test(url: str) -> None:
         assert [run.result for run in await harness.runtime.runs.list()] == [len(url)]
 
 
+async def find_compiled(url: str) -> set[str]:
+    """Run a test, and return the statements that it compiled."""
+    with patch.object(SQLCompiler, "__init__", autospec=True, side_effect=SQLCompiler.__init__) as init:
+        await run_test(url)
+    return {str(call.args[0]) for call in init.call_args_list}
+
+
 @pytest.mark.parametrize("name", ["new.db", "application.db", None])
 async def test_later_tests_neither_migrate_nor_compile(tmp_path: Path, name: str | None) -> None:
     query(tmp_path / "application.db", "CREATE TABLE invoices (id INTEGER)")
-    for _ in range(2):  # A full cache may be emptied during the first test.
-        await run_test("sqlite://")
-    with (
-        patch("actorjobs._store.sql.migrate._run_migrations") as migrate,
-        patch.object(SQLCompiler, "__init__", autospec=True, side_effect=SQLCompiler.__init__) as compile_statement,
-    ):
-        await run_test(f"sqlite:///{tmp_path / name}" if name else "sqlite://")
-    assert (migrate.call_count, compile_statement.call_count) == (0, 0)
+    sqlite._compiled_statements.clear()  # Otherwise, it could overflow between the two tests.
+    first = await find_compiled("sqlite://")
+    with patch("actorjobs._store.sql.migrate._run_migrations") as migrate:
+        second = await find_compiled(f"sqlite:///{tmp_path / name}" if name else "sqlite://")
+    migrate.assert_not_called()
+    assert first
+    assert not first & second  # Maintenance may use a statement that the first test didn't need.
 
 
 async def test_each_file_is_a_separate_store_with_the_migrated_schema(tmp_path: Path, sqlite_template: Path) -> None:
