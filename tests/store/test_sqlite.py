@@ -119,6 +119,24 @@ async def test_open_waits_for_concurrent_migration(sqlite_url: str) -> None:
     await store.close()
 
 
+async def test_template_leaves_a_locked_file_to_open(sqlite_url: str) -> None:
+    database = SqliteDatabase(parse_url(sqlite_url), lock_timeout=0)
+    store = Store(database=database, namespace="default", clock=SystemClock())
+    try:
+        with closing(other_writer(sqlite_url)):
+            await store.copy_template()
+        await store.open()
+    finally:
+        await store.close()
+
+
+def test_cache_of_compiled_statements_is_bounded() -> None:
+    compiled = sqlite._CompiledStatements()
+    for key in range(sqlite.MAX_COMPILED_STATEMENTS + 1):
+        compiled[key] = None
+    assert 0 < len(compiled) <= sqlite.MAX_COMPILED_STATEMENTS
+
+
 @pytest.mark.long
 async def test_continuous_writers_take_turns(sqlite_url: str) -> None:
     """SQLite's own locking would let one writer starve the others."""

@@ -7,20 +7,32 @@ import sys
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
+from uuid import uuid4
 
 import pytest
+from sqlalchemy import text
 
 import actorjobs as aj
 from actorjobs._model.run import RunFilter, RunState
 from actorjobs._runtime.internals import get_store
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.retention import DETAIL_FACTOR, RESTART_SECONDS, WINDOW_FACTOR, Retention
-from actorjobs._store.schema.tables import audit_log, backlog, batches, dependencies, limit_keys, runs, streams
+from actorjobs._store.schema.tables import (
+    audit_log,
+    backlog,
+    batches,
+    dependencies,
+    limit_keys,
+    messages,
+    runs,
+    streams,
+)
 from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import VirtualClock
 from actorjobs._worker.recovery.lease import Lease
 from tests.conftest import MakeRuntime
 from tests.store.conformance.retention import KEEP_NOTHING, purge
+from tests.store.databases import opening
 from tests.store.growth.history import AGE, add_batches, add_rows, add_runs, count_rows
 from tests.telemetry.support.measured import Measured
 
@@ -73,6 +85,31 @@ async def test_sqlite_skips_the_sweeps_that_have_nothing_to_delete(sqlite_url: s
         assert await purge(store, keep) == 3
     finally:
         await store.close()
+
+
+async def test_message_is_deleted_as_soon_as_it_expires(store: Store) -> None:
+    now = await store.now()
+    message = {"id": str(uuid4()), "recipient_id": str(uuid4()), "job": "a", "name": "b", "value": "1"}
+    await add_rows(store, messages, [message], state="pending", sent_at=now, expires_at=now)
+    await purge(store, KEEP_NOTHING)
+    assert await count_rows(store, messages) == 0
+
+
+async def test_unreadable_table_stops_no_other_sweep_on_postgres(postgres_url: str, clock: VirtualClock) -> None:
+    async def rename_table(old: str, new: str) -> None:
+        async with store.engine.begin() as connection:
+            await connection.execute(text(f"ALTER TABLE {old} RENAME TO {new}"))
+
+    async with opening(postgres_url) as open_postgres:
+        store = await open_postgres("default", clock)
+        await add_runs(store, 3)
+        await rename_table(backlog.name, "hidden")
+        try:
+            with pytest.raises(aj.StoreUnavailable):
+                await purge(store, KEEP_NOTHING)
+            assert await purge(store, KEEP_NOTHING) == 3
+        finally:
+            await rename_table("hidden", backlog.name)
 
 
 async def test_failing_sweep_stops_no_other(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:

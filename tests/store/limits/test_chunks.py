@@ -103,3 +103,9 @@ async def test_outdated_chunk_is_released_with_its_followers(store: Store) -> No
     run_ids = await accepted(store, envelope(), envelope())
     use_limits(store, job=define_chunked(aj.Chunk(2), aj.Concurrency(1, key="new")))
     assert list_calls(await claim_all(store)) == [run_ids]
+
+
+async def test_claim_follows_a_single_chunk(store: Store) -> None:
+    await start_worker(store, job=define_chunked(aj.Chunk(2)))
+    run_ids = await accepted(store, *(envelope() for _ in range(4)))
+    assert list_calls(await claim_all(store, include_next_due=False)) == [run_ids[:2], run_ids[2:]]

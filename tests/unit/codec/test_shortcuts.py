@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator
 from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
+from itertools import product
 from typing import Any
+from unittest.mock import patch
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -16,6 +19,7 @@ from hypothesis import strategies as st
 from pydantic import BaseModel
 
 from actorjobs._codec import redaction
+from actorjobs._codec.json_text import TypeCodec
 from actorjobs._codec.redaction import Redactor, is_secret_name
 from actorjobs._codec.round_trip import find_change, is_exact_copy
 
@@ -85,10 +89,24 @@ def similar_values(draw: st.DrawFn, depth: int = 3) -> tuple[Any, Any]:
 @given(similar_values())
 @example((with_private(1, Array()), with_private(1, None)))
 @example((Model(first=Array()), Model(first=None)))
+@example((OrderedDict(key=Record(1, 1)), OrderedDict(key=Record(1, 2))))
 def test_exact_copy_never_hides_a_change(values: tuple[Any, Any]) -> None:
     if is_exact_copy(*values):
         assert find_change(*values, allow_untyped=False) is None
         assert find_change(*values, allow_untyped=True) is None
+
+
+def test_exact_copy_never_hides_a_change_of_container() -> None:
+    values = [build(Record(1, 2), None) for build in CONTAINERS]
+    for sent, received in product(values, repeat=2):
+        if is_exact_copy(sent, received):
+            assert find_change(sent, received, allow_untyped=False) is None
+
+
+def test_codec_does_not_search_an_exact_copy() -> None:
+    with patch("actorjobs._codec.json_text.find_change", wraps=find_change) as search:
+        TypeCodec(Model, what="payload").encode_text(Model(first={"source": "web"}))
+    search.assert_not_called()
 
 
 @pytest.mark.parametrize("build", CONTAINERS)
