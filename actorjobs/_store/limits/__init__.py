@@ -31,9 +31,9 @@ On PostgreSQL, if the last scan found a *sole partition* with only concurrency l
 the next claim first tries steps 2 to 4 in one round trip (`claim_sole_partition`). If the
 queue has other due runs, a full claim follows.
 
-A claim that takes a queue's only run is not followed by another. When a run settles, its
-worker wakes only the queues that share its concurrency, order, or breaker keys
-(`Partitions.find_unblocked_queues`).
+A claim that takes a queue's only run is not followed by another, unless it has used up a
+rate limit and needs a timer. When a run settles, its worker wakes only the queues that
+share its concurrency, order, or breaker keys (`Partitions.find_unblocked_queues`).
 
 Outside claims, `breakers.py` records the outcomes of attempts, and `overrides.py` stores
 the limits that operators set.
