@@ -41,7 +41,7 @@ ALLOWED = {
     # The public API names the drivers whose raw connections `tx=` accepts.
     "_model/transaction.py": {"asyncpg", "psycopg"},
     # Django's settings hold a path for this vendor, and a host and a user for all others.
-    "integrations/django/_database.py": {"sqlite"},
+    "integrations/django/_database.py": {"postgresql", "sqlite"},
 }
 
 
