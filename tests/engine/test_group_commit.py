@@ -309,6 +309,11 @@ class TestDispatches:
         results = await asyncio.gather(*map(writes.writer.accept, [own, envelope()]))
         assert [result.existing for result in results] == [not may_have_committed, True]
 
+    async def test_retried_insert_leaves_a_job_message_to_be_compared_with_its_run(self, writes: Writer) -> None:
+        message = ReceivedEnvelope(**dict(envelope()), body_digest="digest")
+        writes.inserts.responses = [outage(may_have_committed=True), [found(message)]]
+        assert (await writes.writer.accept(message)).existing
+
     @pytest.mark.parametrize(("first", "second"), [(False, False), (True, False), (False, True)])
     async def test_second_failure_reports_whether_either_try_may_have_committed(
         self, writes: Writer, first: bool, second: bool
