@@ -251,6 +251,12 @@ class Partitions:
             return self.ordered_jobs[job]
         return self.ordered_queues.get(queue)
 
+    def declares_order(self, job: str, queue: str) -> bool:
+        """Return `True` if the job is registered, and it or the queue declares an `Ordered`."""
+        if job not in self._jobs:
+            return False
+        return queue in self.ordered_queues or _find_ordered(self._jobs[job].limits) is not None
+
     def _get_ordered(self, job: str, queue: str) -> Ordered | None:
         if job in self.ordered_jobs and job not in self._implied_orders:
             return _find_ordered(self._jobs[job].limits)
