@@ -1,5 +1,8 @@
 """Set the current tenant for each Django request."""
 
+# asgiref uses the deprecated `asyncio.iscoroutinefunction` only before Python 3.12.
+# pyright: reportDeprecated=false
+
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Iterator

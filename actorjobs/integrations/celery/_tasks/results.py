@@ -89,7 +89,8 @@ class CeleryObserver:
         if task is None:
             request: Any = Context(build_request(self._app, run.job, run, (), {}))
         else:
-            payload = cast("dict[str, Any]", run.payload) if isinstance(run.payload, dict) else {}
+            stored: object = run.payload
+            payload = cast("dict[str, Any]", stored) if isinstance(stored, dict) else {}
             args, kwargs = restore_arguments(task, *unpack_payload(task, payload), passed)
             request = Context(build_request(self._app, task.name, run, args, kwargs))
         prepare_backend(self._app)
