@@ -142,8 +142,9 @@ async def test_later_tests_neither_migrate_nor_compile(tmp_path: Path, name: str
     with patch("actorjobs._store.sql.migrate._run_migrations") as migrate:
         second = await find_compiled(f"sqlite:///{tmp_path / name}" if name else "sqlite://")
     migrate.assert_not_called()
-    assert first
-    assert not first & second  # Maintenance may use a statement that the first test didn't need.
+    # Every test checks the schema and registers a worker, whereas the statements of maintenance depend on timing.
+    for fragment in ("pragma_table_info", "INSERT INTO actorjobs_workers"):
+        assert [any(fragment in sql for sql in compiled) for compiled in (first, second)] == [True, False]
 
 
 async def test_each_file_is_a_separate_store_with_the_migrated_schema(tmp_path: Path, sqlite_template: Path) -> None:
