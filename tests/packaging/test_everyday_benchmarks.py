@@ -25,6 +25,13 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks 
 EARLIER = replace(ACTORJOBS, name="abc1234", build="abc1234")
 
 
+@pytest.fixture
+def local_postgres(postgres_server: str) -> None:
+    """Require a PostgreSQL server whose CPU time can be measured."""
+    if servers.process(POSTGRESQL) is None:
+        pytest.skip("the PostgreSQL process is not visible")
+
+
 def test_systems_alternate_and_a_failed_check_discards_earlier_turns() -> None:
     order: list[System] = []
 
@@ -77,15 +84,13 @@ def test_a_trace_counts_only_with_a_producer_and_a_successful_consumer() -> None
 
 @pytest.mark.long
 def test_logs_that_are_not_stored_fail_verification(
-    postgres_server: str, rabbitmq_server: str, monkeypatch: pytest.MonkeyPatch
+    local_postgres: None, rabbitmq_server: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def run_without_logs(deployment: Deployment, command: str, **options: str) -> str:
         if command == "count_results":
             deployment.query("UPDATE actorjobs_attempts SET log = NULL")
         return run(deployment, command, **options)
 
-    if servers.process(POSTGRESQL) is None:
-        pytest.skip("the PostgreSQL process is not visible")
     run = Deployment.run
     monkeypatch.setattr(Deployment, "run", run_without_logs)
     with pytest.raises(TrialFailed, match="Expected 9 results, got 0"):
@@ -115,18 +120,14 @@ def test_a_run_that_is_performed_twice_fails_verification() -> None:
 
 
 @pytest.mark.long
-def test_duplicates_that_create_runs_fail_verification(postgres_server: str) -> None:
-    if servers.process(POSTGRESQL) is None:
-        pytest.skip("the PostgreSQL process is not visible")
+def test_duplicates_that_create_runs_fail_verification(local_postgres: None) -> None:
     with pytest.raises(TrialFailed, match="Expected the duplicates to leave one run"):
         list(duplicates("single", ACTORJOBS, Size(1, 0.02)))
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_every_workload_runs(postgres_server: str, rabbitmq_server: str) -> None:
-    if servers.process(POSTGRESQL) is None:
-        pytest.skip("the PostgreSQL process is not visible")
+def test_every_workload_runs(local_postgres: None, rabbitmq_server: str) -> None:
     command = [sys.executable, "-m", "benchmarks.everyday", "--repeat", "1", "--scale", "0.02"]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
