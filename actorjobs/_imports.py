@@ -20,7 +20,7 @@ from typing import Any
 
 HANDLER_MODULES = ("_codec", "_jobs", "_model", "_support", "events", "telemetry", "types")
 """The modules that a handler may need, even in a child process."""
-CLIENT_MODULES = (*HANDLER_MODULES, "_admin", "_brokers", "_runtime", "_store", "_worker.journal")
+CLIENT_MODULES = (*HANDLER_MODULES, "_admin", "_brokers", "_runtime", "_store", "_worker.durable")
 WORKER_MODULES = (*CLIENT_MODULES, "_engine", "_worker")
 
 # These packages have optional dependencies. Opening a runtime imports what it needs.
@@ -78,7 +78,7 @@ def preload(*names: str) -> None:
         submodules = iter_modules(path, f"{name}.")
         if name == _BACKENDS:
             # Opening a store does not import these statements, and they need no driver.
-            preload(*(f"{backend.name}.partitions" for backend in submodules if backend.ispkg))
+            preload(*(f"{backend.name}.limits" for backend in submodules if backend.ispkg))
         else:
             preload(*(module.name for module in submodules))
 

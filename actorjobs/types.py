@@ -1,6 +1,5 @@
 """Records that the API returns, and other types that appear in public signatures."""
 
-from actorjobs._jobs.context import JobLogger
 from actorjobs._jobs.declare.function import ArgsJob, ChunkDecorator, JobDecorator, PayloadJob
 from actorjobs._jobs.declare.injection import Injector, Supply
 from actorjobs._jobs.declare.schedule import DjangoTask
@@ -9,13 +8,14 @@ from actorjobs._jobs.dispatch.chain import Chain
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, ChainLink, Dispatchable, JobClass
 from actorjobs._jobs.durable.context import BranchGroup, StepOptions, WaitSource
 from actorjobs._jobs.durable.waits import Received
+from actorjobs._jobs.handler.context import JobLogger
 from actorjobs._jobs.middleware import CallNext, DispatchMiddleware, DispatchNext, Middleware, Observer
 from actorjobs._jobs.options.isolation import Isolation
 from actorjobs._jobs.options.limits import By, Limit
 from actorjobs._jobs.options.spec import EnvelopeOptions, FailedKey, HasId, JobOptions, OnLeaseLoss, Options, Upcast
 from actorjobs._jobs.options.unique import OnConflict, While
 from actorjobs._jobs.policy import Access, Action, Policy, Resource
-from actorjobs._model.journal import MessageRecord, MessageState, RunKey, StepKind, StepRecord, StepState
+from actorjobs._model.durable import MessageRecord, MessageState, RunKey, StepKind, StepRecord, StepState
 from actorjobs._model.logs import LogLine
 from actorjobs._model.principal import Via
 from actorjobs._model.retry import Backoff, ErrorTypes

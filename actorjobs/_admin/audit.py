@@ -13,7 +13,7 @@ from typing import Any, Final
 from actorjobs._admin.filters import check_string, to_utc
 from actorjobs._engine.group_commit import group_calls
 from actorjobs._engine.services import Services
-from actorjobs._jobs.context import running_context
+from actorjobs._jobs.handler.context import running_context
 from actorjobs._jobs.options.spec import check_text
 from actorjobs._model.principal import current_principal, principal_name
 from actorjobs._model.run import Run, RunFilter

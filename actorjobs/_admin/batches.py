@@ -22,7 +22,6 @@ from actorjobs._admin.runs import LIST_LIMIT, Runs
 from actorjobs._codec import decode, encode
 from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.group_commit import group_calls
-from actorjobs._jobs.context import JobContext, current_context, next_batch_key, running_context
 from actorjobs._jobs.dispatch.batch import (
     PAGE_SIZE,
     Batch,
@@ -33,6 +32,7 @@ from actorjobs._jobs.dispatch.batch import (
 )
 from actorjobs._jobs.dispatch.request import build_request
 from actorjobs._jobs.dispatch.routing import current_effect_scope, require_step
+from actorjobs._jobs.handler.context import JobContext, current_context, next_batch_key, running_context
 from actorjobs._jobs.options.spec import check_tenant, check_text
 from actorjobs._jobs.options.unique import Unique, omit_defaults, payload_digest, unique_digest
 from actorjobs._jobs.tenant import current_tenant

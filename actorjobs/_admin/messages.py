@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 
 from actorjobs._admin.context import AdminContext
 from actorjobs._codec import TypeCodec, clip, decode
-from actorjobs._jobs.context import running_context
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import current_effect_scope, require_step
 from actorjobs._jobs.durable.values import encode_names, message_codec
+from actorjobs._jobs.handler.context import running_context
 from actorjobs._jobs.options.spec import check_text
-from actorjobs._model.journal import MAX_MESSAGE_NAME_LENGTH, EffectKey, RunKey
+from actorjobs._model.durable import MAX_MESSAGE_NAME_LENGTH, EffectKey, RunKey
 from actorjobs._model.principal import current_principal
 from actorjobs._model.run import Run, new_id
 from actorjobs._model.transaction import Transaction, resolve_transaction

@@ -23,8 +23,8 @@ from typing import Any
 from actorjobs._engine.handler_call import HandlerCall, Location
 from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.actor import Actor
-from actorjobs._jobs.context import JobContext, Signal, Supervisor, get_internals
 from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.handler.context import JobContext, Signal, Supervisor, get_internals
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptCounters, AttemptResult, decide
 from actorjobs._model.run import CancelReason, new_traceparent

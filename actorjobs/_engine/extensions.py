@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
-from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.handler.context import JobContext
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope
 

@@ -44,7 +44,7 @@ from typing import Any
 
 from actorjobs import _codec as codec
 from actorjobs._engine.outcome import CallResult
-from actorjobs._jobs.context import JobContext, Signal, get_internals
+from actorjobs._jobs.handler.context import JobContext, Signal, get_internals
 from actorjobs._model.claims import Claim
 from actorjobs._model.run import CancelReason
 from actorjobs._support.clock import Clock, Timer

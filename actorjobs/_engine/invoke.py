@@ -24,9 +24,9 @@ from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
-from actorjobs._jobs.context import JobContext, get_internals, split_results
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import Dispatcher, bind_handler
+from actorjobs._jobs.handler.context import JobContext, get_internals, split_results
 from actorjobs._jobs.middleware import CallNext, Middleware
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import Outcome

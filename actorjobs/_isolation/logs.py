@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from actorjobs import _codec as codec
-from actorjobs._jobs.log_capture import is_capture_paused
+from actorjobs._jobs.handler.log_capture import is_capture_paused
 from actorjobs.telemetry.logs import enable_loggers
 
 logger = logging.getLogger("actorjobs.worker")

@@ -12,8 +12,8 @@ from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._imports import import_object
 from actorjobs._isolation.bootstrap import exception_paths
 from actorjobs._isolation.messages import Message, ProtocolError, from_json
-from actorjobs._jobs.context import get_internals
 from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.handler.context import get_internals
 from actorjobs._model.lifecycle import AttemptResult, Suspension
 from actorjobs._model.retry import Retry, override_retry
 from actorjobs._model.run import Outcome

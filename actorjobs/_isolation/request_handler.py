@@ -14,12 +14,12 @@ from actorjobs._engine.dispatch import check_envelope
 from actorjobs._engine.executor import restart_actors
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
-from actorjobs._isolation.journal import JournalServer
+from actorjobs._isolation.durable import JournalServer
 from actorjobs._isolation.messages import Message, to_json
-from actorjobs._jobs.context import get_internals
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.durable.context import DurableContext, get_journal
-from actorjobs._jobs.logs import RawLine
+from actorjobs._jobs.handler.context import get_internals
+from actorjobs._jobs.handler.logs import RawLine
 from actorjobs._jobs.middleware import has_applied_middleware
 from actorjobs._model.run import Accepted, Envelope, RunState
 from actorjobs._model.streams import Source

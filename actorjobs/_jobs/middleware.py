@@ -14,7 +14,7 @@ from actorjobs._tasks import start_task
 from actorjobs.errors import InvalidOption
 
 if TYPE_CHECKING:
-    from actorjobs._jobs.context import JobContext
+    from actorjobs._jobs.handler.context import JobContext
 
 CallNext: TypeAlias = Callable[..., Awaitable[Any]]
 """The function that calls the next middleware or the handler.

@@ -39,7 +39,7 @@ from actorjobs._jobs.dispatch.routing import (
     with_step_key,
     with_step_keys,
 )
-from actorjobs._jobs.logs import parse_keep_logs
+from actorjobs._jobs.handler.logs import parse_keep_logs
 from actorjobs._jobs.middleware import DispatchMiddleware, Hooks, Middleware, Observer
 from actorjobs._jobs.options.defaults import JobDefaults
 from actorjobs._jobs.options.queue import Queue

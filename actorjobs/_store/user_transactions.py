@@ -19,7 +19,7 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.util import greenlet_spawn
 
 from actorjobs._compat.asyncio import find_running_loop
-from actorjobs._jobs.sessions import track_connection
+from actorjobs._jobs.handler.transactions import track_connection
 from actorjobs._model.transaction import SYNC_DRIVER, Driver, Transaction, get_driver
 from actorjobs._store.commit_hooks import listen_to_sessions
 from actorjobs._store.context import Repository, StoreContext

@@ -10,7 +10,7 @@ import logging
 from dataclasses import replace
 
 from actorjobs._engine.events import Events, Subscriber
-from actorjobs._jobs.failure import Failure
+from actorjobs._jobs.failure_callbacks import Failure
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.claims import Settlement
 from actorjobs._model.run import Accepted, RunState

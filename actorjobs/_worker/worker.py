@@ -20,7 +20,7 @@ from actorjobs._engine.executor import Executor
 from actorjobs._engine.handler_call import CANCEL_GRACE_SECONDS
 from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Services
-from actorjobs._jobs.context import running_context
+from actorjobs._jobs.handler.context import running_context
 from actorjobs._model.run import CancelReason
 from actorjobs._support import platform
 from actorjobs._support.text import plural

@@ -27,8 +27,8 @@ try:
 except ModuleNotFoundError as missing:
     raise ImportError("The FastAPI integration requires FastAPI. Install actorjobs[fastapi].") from missing
 
-from actorjobs._jobs.context import running_context
 from actorjobs._jobs.declare.injection import REQUEST_PARAMETERS, Supply
+from actorjobs._jobs.handler.context import running_context
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._jobs.tenant import request_tenant
 from actorjobs.errors import Fail, InvalidOption

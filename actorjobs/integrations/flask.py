@@ -20,7 +20,7 @@ from contextvars import Context
 from functools import cached_property, partial
 from typing import Any
 
-from actorjobs._jobs.context import get_internals
+from actorjobs._jobs.handler.context import get_internals
 from actorjobs._support.framework_hooks import runtime_openers
 from actorjobs._support.validation import Tenant
 
@@ -32,8 +32,8 @@ except ModuleNotFoundError as missing:
     raise ImportError("The Flask integration requires Flask. Install actorjobs[flask].") from missing
 
 from actorjobs._imports import CLIENT_MODULES, preload
-from actorjobs._jobs.context import running_context
 from actorjobs._jobs.dispatch.routing import application_dispatchers, find_dispatcher
+from actorjobs._jobs.handler.context import running_context
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._jobs.tenant import current_tenant, request_tenant, tenant
 from actorjobs._runtime.inline.perform import LocalBackend

@@ -34,12 +34,12 @@ from pydantic_ai.capabilities import (
 from pydantic_ai.output import OutputContext
 
 from actorjobs._codec.secret_fields import no_repr_fields
-from actorjobs._jobs.context import running_context
 from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.context import BranchGroup, DurableContext, get_journal
 from actorjobs._jobs.durable.libraries import borrow_branch, find_branch_context, number_use, qualify, run_branch_sync
 from actorjobs._jobs.durable.steps import StepTry
-from actorjobs._model.journal import StepState
+from actorjobs._jobs.handler.context import running_context
+from actorjobs._model.durable import StepState
 from actorjobs.errors import ContextMissing, Fail, InvalidOption, RetryLater, RunCanceled, StepFailed, describe
 from actorjobs.integrations._agents.decisions import Review, find_review_wait
 from actorjobs.integrations._agents.deps import snapshot_deps

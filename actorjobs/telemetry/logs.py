@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from opentelemetry import trace
 
-from actorjobs._jobs.context import running_context
-from actorjobs._jobs.logs import FIELDS, STANDARD_ATTRIBUTES
+from actorjobs._jobs.handler.context import running_context
+from actorjobs._jobs.handler.logs import FIELDS, STANDARD_ATTRIBUTES
 from actorjobs._model.run import parse_span_id
 from actorjobs._support.text import escape_unprintable, format_attempt_prefix
 

@@ -14,20 +14,20 @@ from typing_extensions import Unpack
 
 from actorjobs import _codec as codec
 from actorjobs._jobs.actor import Actor
-from actorjobs._jobs.context import ActorT, C, ContextInternals, Signal
 from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.request import DispatchRequest, RunHandle
 from actorjobs._jobs.dispatch.signature import result_codec
 from actorjobs._jobs.durable.context import DurableContext, attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
-from actorjobs._model.journal import StepState
+from actorjobs._jobs.handler.context import ActorT, C, ContextInternals, Signal
+from actorjobs._model.durable import StepState
 from actorjobs._model.retry import Retry
 from actorjobs._model.run import CancelReason, Envelope, RunState, new_id, new_traceparent
 from actorjobs._model.streams import StreamEntry
 from actorjobs._runtime.inline.perform import LocalBackend
 from actorjobs._support.validation import Tenant, normalize_tenant
 from actorjobs.errors import ContextMissing
-from actorjobs.testing._journal import StrictJournal
+from actorjobs.testing._durable import StrictJournal
 from actorjobs.testing._recording import RecordingDispatcher
 
 AppT = TypeVar("AppT")

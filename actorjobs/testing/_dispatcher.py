@@ -16,7 +16,7 @@ from actorjobs._jobs.dispatch.batch import BatchClient
 from actorjobs._jobs.dispatch.request import DispatchMixin, RunHandle, build_request
 from actorjobs._jobs.dispatch.routing import RunReader, dispatching_through, with_step_keys
 from actorjobs._jobs.envelope_validation import check_dependents, check_due_time, validate_envelope
-from actorjobs._jobs.partitions import Partitions
+from actorjobs._jobs.limits.partitions import Partitions
 from actorjobs._model.run import (
     Accepted,
     Attempt,

@@ -20,7 +20,7 @@ from actorjobs._jobs.dispatch.chain import find_foreign_links
 from actorjobs._jobs.dispatch.request import run_failed_error
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.versions.links import merge_result
-from actorjobs._model.journal import check_run_id
+from actorjobs._model.durable import check_run_id
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING, is_result_rejected
 from actorjobs._model.run import (
     BLOCKED_UNTIL,

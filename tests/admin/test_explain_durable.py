@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
+from actorjobs._admin.diagnostics.durable import index_followers
 from actorjobs._admin.diagnostics.explain import RunSnapshot, explain
-from actorjobs._admin.diagnostics.journal import index_followers
-from actorjobs._model.journal import StepKind, StepRecord, StepState, is_followed
+from actorjobs._model.durable import StepKind, StepRecord, StepState, is_followed
 from actorjobs._model.run import ErrorInfo, Run, RunState
 from tests.admin.test_explain import NOW, worker
 from tests.admin.test_explain import run as run

@@ -23,10 +23,10 @@ import pytest
 import pytest_asyncio
 from pydantic import BaseModel
 
-from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.declare.function import job
 from actorjobs._jobs.declare.ref import JobRef
 from actorjobs._jobs.dispatch.request import RunHandle
+from actorjobs._jobs.handler.context import JobContext
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._model.retry import Fixed, Retry
 from actorjobs._model.run import Outcome, RunState

@@ -9,9 +9,9 @@ from datetime import timedelta
 from typing import Any
 
 import actorjobs as aj
-from actorjobs._jobs.context import Signal
 from actorjobs._jobs.dispatch.routing import find_dispatcher
 from actorjobs._jobs.durable.context import get_journal
+from actorjobs._jobs.handler.context import Signal
 from actorjobs._support.clock import Clock
 from actorjobs.testing.harness import JobHarness
 from tests.support.waiting import until

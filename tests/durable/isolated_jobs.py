@@ -15,8 +15,8 @@ from pydantic import BaseModel, Field
 from sqlalchemy import create_engine, text
 
 import actorjobs as aj
-from actorjobs._jobs.context import Signal
 from actorjobs._jobs.durable.context import get_journal
+from actorjobs._jobs.handler.context import Signal
 
 TWO_TRIES = aj.Retry(attempts=2, backoff=aj.Fixed(0))
 

@@ -13,7 +13,7 @@ from pydantic import Base64Bytes, BaseModel
 from sqlalchemy import text, update
 
 import actorjobs as aj
-from actorjobs._model.journal import Entry
+from actorjobs._model.durable import Entry
 from actorjobs._runtime.internals import get_store
 from actorjobs._store.schema.tables import runs
 from actorjobs.testing.harness import JobHarness

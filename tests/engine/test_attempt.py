@@ -14,7 +14,7 @@ import pytest
 from actorjobs._engine.attempt import RunningAttempt, Slot, SlotLoan, slot_loan
 from actorjobs._engine.handler_call import CallState, Location
 from actorjobs._engine.outcome import CallResult
-from actorjobs._jobs.context import Signal
+from actorjobs._jobs.handler.context import Signal
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lifecycle import AttemptResult, Suspension, decide
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome, new_traceparent

@@ -13,7 +13,7 @@ import pytest
 from actorjobs._engine.attempt import SlotLoan
 from actorjobs._engine.handler_call import CallState, HandlerCall, Location
 from actorjobs._engine.outcome import CallResult
-from actorjobs._jobs.context import Signal
+from actorjobs._jobs.handler.context import Signal
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, Outcome
 from actorjobs._support.threads import current_threads

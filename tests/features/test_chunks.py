@@ -14,7 +14,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs._jobs.context import split_results
+from actorjobs._jobs.handler.context import split_results
 from actorjobs._store.limits import chunks
 from actorjobs.testing import fake_context
 from actorjobs.testing.harness import JobHarness

@@ -16,7 +16,7 @@ from sqlalchemy import select
 
 import actorjobs as aj
 from actorjobs._codec.encryption import MISSING_KEY_DELAY
-from actorjobs._jobs.partition_key import PARKED, digest_value
+from actorjobs._jobs.limits.partition_key import PARKED, digest_value
 from actorjobs._store.limits import claims, order_keys, ordering
 from actorjobs._store.schema.tables import runs
 from actorjobs.testing.harness import JobHarness

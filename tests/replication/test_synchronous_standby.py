@@ -21,7 +21,7 @@ from sqlalchemy import text
 import actorjobs as aj
 from actorjobs._brokers.job_message import JobMessage
 from actorjobs._model.claims import ClaimRequest, release_claim
-from actorjobs._model.journal import Entry
+from actorjobs._model.durable import Entry
 from actorjobs._runtime.external import recorder
 from actorjobs._runtime.internals import get_store
 from tests.deploy.test_postgres_roles import SQL as ROLES_SQL

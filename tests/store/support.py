@@ -10,7 +10,7 @@ import actorjobs as aj
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.definition import Definition
 from actorjobs._model.claims import Claim
-from actorjobs._model.journal import Entry
+from actorjobs._model.durable import Entry
 from actorjobs._model.run import Outcome, RunState
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.cipher import Cipher

@@ -11,7 +11,7 @@ from sqlalchemy import select
 
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim
-from actorjobs._model.journal import Entry, Role, Wait, WaitResult
+from actorjobs._model.durable import Entry, Role, Wait, WaitResult
 from actorjobs._model.run import Accepted, Outcome, Run, RunState
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.database import RowLocked

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import NullPool, delete, select, text
 
 import actorjobs as aj
-from actorjobs._model.journal import Entry
+from actorjobs._model.durable import Entry
 from actorjobs._model.run import Outcome
 from actorjobs._store.schema.tables import limit_keys
 from actorjobs._store.store import Store

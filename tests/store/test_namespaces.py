@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 import pytest
 from sqlalchemy import Column, Connection, Table, insert, select, update
 
-from actorjobs._model.journal import Entry, RunKey
+from actorjobs._model.durable import Entry, RunKey
 from actorjobs._model.run import After, RunState, new_id
 from actorjobs._store.durable.inbox import Message
 from actorjobs._store.records import UnblockResult

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 from sqlalchemy import Connection, event, text
 
-from actorjobs._jobs.partition_key import PARKED
+from actorjobs._jobs.limits.partition_key import PARKED
 from actorjobs._model.claims import ClaimRequest
-from actorjobs._store.backends.mysql import partitions as mysql_partitions
+from actorjobs._store.backends.mysql import limits as mysql_limits
 from actorjobs._store.limits.cursor import PartitionCursor
 from actorjobs._store.limits.placement import set_partition_keys
 from actorjobs._store.schema.columns import EPOCH, Values
-from actorjobs._store.sql.partitions import PartitionSql
+from actorjobs._store.sql.limits import PartitionSql
 from actorjobs._store.store import Store
 from actorjobs._support.clock import SystemClock
 from tests.store.conformance.support import JOB, QUEUE, accepted, envelope
@@ -62,7 +62,7 @@ async def test_concurrent_claims_lock_different_chunks(store: Store, sql: Partit
 async def test_ranges_are_read_in_the_given_order(
     store: Store, sql: PartitionSql, where: Values, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mysql_partitions, "SCAN_BATCH_SIZE", 100)
+    monkeypatch.setattr(mysql_limits, "SCAN_BATCH_SIZE", 100)
     ranges = [("5=a", "6"), ("5", "5=b")]
     async with store.engine.connect() as connection:
         assert list(await connection.run_sync(sql.find_partitions, where, ranges, 9)) == ["5=b", "5=c", "5=a"]

@@ -11,14 +11,14 @@ from pydantic import BaseModel, Field, RootModel
 from typing_extensions import TypeVar
 
 from actorjobs._jobs.actor import Actor
-from actorjobs._jobs.context import JobContext, current_context
 from actorjobs._jobs.declare.classes import Job
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.declare.function import job
 from actorjobs._jobs.declare.ref import JobRef
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable, RunHandle
-from actorjobs._jobs.failure import Failure
+from actorjobs._jobs.failure_callbacks import Failure
+from actorjobs._jobs.handler.context import JobContext, current_context
 from actorjobs._jobs.options.isolation import Process
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.unique import Unique

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from copy import deepcopy
 from functools import partial
 
-from actorjobs._jobs.partition_key import PartitionKey
+from actorjobs._jobs.limits.partition_key import PartitionKey
 from actorjobs._store.limits.cursor import PartitionCursor
 from actorjobs._store.limits.fairness import Capacity, FairQueueState, choose
 

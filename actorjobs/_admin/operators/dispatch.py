@@ -11,7 +11,7 @@ from actorjobs._admin.runs import Runs
 from actorjobs._engine.services import Services
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._jobs.options.unique import may_replace
-from actorjobs._model.journal import RunKey
+from actorjobs._model.durable import RunKey
 from actorjobs._model.payload_fingerprint import BodyFormat, digest_body
 from actorjobs._model.run import Envelope, ReceivedEnvelope, Run
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, PayloadInvalid

@@ -15,8 +15,8 @@ from actorjobs._cli.connection import JsonOption, Yes, with_client, with_creatin
 from actorjobs._cli.manage.limits import Concurrency, Rate, Reason, parse_limit, print_limits
 from actorjobs._cli.output import print_error, print_json, print_result
 from actorjobs._cli.selection import Selection
+from actorjobs._jobs.limits.partition_key import limit_key
 from actorjobs._jobs.options.spec import check_tenant
-from actorjobs._jobs.partition_key import limit_key
 from actorjobs._model.run import RunState
 from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.reports import LimitUsage

@@ -17,7 +17,6 @@ from pydantic import BaseModel
 from typing_extensions import TypeVar, Unpack
 
 from actorjobs._codec import LIMITS
-from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.declare.attributes import check_attributes
 from actorjobs._jobs.declare.direct_calls import call_directly
 from actorjobs._jobs.declare.signature import (
@@ -38,7 +37,8 @@ from actorjobs._jobs.dispatch.request import (
     with_queue,
 )
 from actorjobs._jobs.dispatch.routing import running_handler
-from actorjobs._jobs.options.chunk import Chunk
+from actorjobs._jobs.handler.context import JobContext
+from actorjobs._jobs.options.chunks import Chunk
 from actorjobs._jobs.options.foreign import SCHEDULE_HINT
 from actorjobs._jobs.options.isolation import Isolation
 from actorjobs._jobs.options.limits import Limit
@@ -53,7 +53,7 @@ from actorjobs._jobs.options.spec import (
 )
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
-from actorjobs._model.journal import RunKey
+from actorjobs._model.durable import RunKey
 from actorjobs._model.retry import Retry
 from actorjobs._model.run import Envelope
 from actorjobs._model.tracestate import Relation

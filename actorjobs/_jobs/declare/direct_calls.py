@@ -7,10 +7,10 @@ from contextlib import ExitStack, contextmanager
 from inspect import iscoroutine, iscoroutinefunction
 from typing import Any, TypeVar
 
-from actorjobs._jobs.chunks import ChunkContext
-from actorjobs._jobs.context import JobContext, get_internals
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import running_handler
+from actorjobs._jobs.handler.chunks import ChunkContext
+from actorjobs._jobs.handler.context import JobContext, get_internals
 from actorjobs._jobs.tenant import tenant
 
 T = TypeVar("T")

@@ -9,12 +9,12 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, cast, overloa
 
 from typing_extensions import TypeVar, Unpack
 
-from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.declare.direct_calls import call_directly
 from actorjobs._jobs.declare.signature import read_signature
 from actorjobs._jobs.definition import Definition, FunctionDefinition, define, prefix_errors
 from actorjobs._jobs.dispatch.request import A, ArgsDispatchable, BaseDispatchable, Dispatchable, P, R
-from actorjobs._jobs.options.chunk import Chunk
+from actorjobs._jobs.handler.context import JobContext
+from actorjobs._jobs.options.chunks import Chunk
 from actorjobs._jobs.options.spec import JobOptions, check_job_name
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._support.validation import with_usage

@@ -14,10 +14,10 @@ from contextvars import copy_context
 from inspect import BoundArguments, Parameter
 from typing import Any, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
 
-from actorjobs._jobs.context import get_internals, running_context
 from actorjobs._jobs.declare.signature import HAS_INJECTION, get_globals, resolve
 from actorjobs._jobs.dispatch.routing import require_step
-from actorjobs._jobs.sessions import track_sessions, watch_injected
+from actorjobs._jobs.handler.context import get_internals, running_context
+from actorjobs._jobs.handler.transactions import track_sessions, watch_injected
 from actorjobs._support.annotations import get_signature
 from actorjobs._tasks import capture_result, run_in_new_loop, unwrap_result
 from actorjobs.errors import InvalidOption, describe

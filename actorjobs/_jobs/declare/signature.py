@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, Never, NoReturn, Union, get_args, get_
 
 from pydantic import BaseModel
 
-from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.handler.context import JobContext
 from actorjobs._support.annotations import get_markers, get_signature, resolve_alias
 from actorjobs.errors import InvalidOption
 

@@ -12,7 +12,7 @@ When a handler fails, `failures` finds the operations that ended the run, and th
 journal marks them with a `Role`. From those entries and the compensations,
 `_model/recovery.py` decides what an operator may do.
 
-A `JournalBackend` stores the entries. `_worker/journal.py` implements it with
-`_store/durable/`, `_isolation/journal.py` for child processes, and
-`_runtime/inline/journal.py` for tests.
+A `JournalBackend` stores the entries. `_worker/durable.py` implements it with
+`_store/durable/`, `_isolation/durable.py` for child processes, and
+`_runtime/inline/durable.py` for tests.
 """

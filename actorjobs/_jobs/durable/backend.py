@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from typing import NamedTuple, Protocol
 
-from actorjobs._model.journal import Entry, Snapshot, Wait, WaitResult
+from actorjobs._model.durable import Entry, Snapshot, Wait, WaitResult
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason
 from actorjobs._model.transaction import Transaction

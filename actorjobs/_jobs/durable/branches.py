@@ -15,7 +15,7 @@ from actorjobs._compat.asyncio import is_in_timeout
 from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.backend import JournalBackend
 from actorjobs._jobs.durable.gate import Gate
-from actorjobs._model.journal import branch_path
+from actorjobs._model.durable import branch_path
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._support.clock import Timer
 from actorjobs._tasks import start_task

@@ -8,9 +8,9 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 from actorjobs._compat.asyncio import find_running_loop
-from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.backend import JournalBackend
+from actorjobs._jobs.handler.context import JobContext
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason
 from actorjobs.errors import AttemptCanceled, NotDurable

@@ -17,7 +17,7 @@ from enum import Enum, auto
 from typing import Any, NoReturn
 
 from actorjobs._jobs.durable.branches import Branch
-from actorjobs._model.journal import Entry, StepKind, StepState, iter_forks
+from actorjobs._model.durable import Entry, StepKind, StepState, iter_forks
 
 MAX_SKIPPED = 1000
 """The number of consecutive unrecorded operations that ends a dry run, which may be in a loop."""

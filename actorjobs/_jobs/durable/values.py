@@ -14,7 +14,7 @@ import orjson
 from actorjobs import _codec as codec
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._jobs.dispatch.signature import result_codec
-from actorjobs._model.journal import Entry
+from actorjobs._model.durable import Entry
 from actorjobs._model.run import ErrorInfo
 from actorjobs._support.annotations import get_annotations, unwrap_partial
 from actorjobs.errors import AttemptTimedOut, InvalidOption, ResultInvalid, StepFailed

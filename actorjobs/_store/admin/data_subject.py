@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 import orjson
 
 from actorjobs._codec.redaction import spellings
-from actorjobs._jobs.partition_key import digest_value
+from actorjobs._jobs.limits.partition_key import digest_value
 from actorjobs.errors import InvalidOption
 
 MIN_DISTINCT_LENGTH: Final = 8

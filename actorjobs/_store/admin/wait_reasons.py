@@ -10,7 +10,7 @@ from enum import StrEnum
 
 from sqlalchemy import Connection, case, func, select
 
-from actorjobs._jobs.partition_key import PartitionKey, limit_key, limit_name, limit_value
+from actorjobs._jobs.limits.partition_key import PartitionKey, limit_key, limit_name, limit_value
 from actorjobs._store.context import StoreContext
 from actorjobs._store.engine.workers import load_active_metadata
 from actorjobs._store.limits.overrides import compute_usage, load_overrides

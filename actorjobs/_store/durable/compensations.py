@@ -11,7 +11,7 @@ from typing import TypeAlias
 from sqlalchemy import Connection, select
 
 from actorjobs._model.callback_key import is_callback_key
-from actorjobs._model.journal import GENERATED_KEY, EffectKey, StepKind, step_digest
+from actorjobs._model.durable import GENERATED_KEY, EffectKey, StepKind, step_digest
 from actorjobs._model.run import RunState
 from actorjobs._store.context import StoreContext
 from actorjobs._store.durable.rows import StepRow

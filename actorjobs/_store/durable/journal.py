@@ -16,7 +16,7 @@ from sqlalchemy.exc import IntegrityError
 
 from actorjobs._codec.encryption import is_encrypted, parse_key_id
 from actorjobs._model.claims import Claim, Fence, Settlement
-from actorjobs._model.journal import (
+from actorjobs._model.durable import (
     STEP_KINDS,
     Entry,
     Snapshot,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import datetime
 
-from actorjobs._model.journal import StepKind, StepState
+from actorjobs._model.durable import StepKind, StepState
 from actorjobs._store.schema.typed_row import TypedRow
 
 

@@ -17,9 +17,9 @@ import orjson
 from sqlalchemy import Connection, func, select
 
 from actorjobs._codec.encryption import check_decrypted, is_encrypted
-from actorjobs._jobs.partition_key import has_order_value, limit_name
+from actorjobs._jobs.limits.partition_key import has_order_value, limit_name
 from actorjobs._model.claims import Fence
-from actorjobs._model.journal import Entry, StepState, Wait, with_outcome
+from actorjobs._model.durable import Entry, StepState, Wait, with_outcome
 from actorjobs._model.run import NIL_ID, is_run_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.graph import Upstream

@@ -1,14 +1,14 @@
 """Concurrency limits, rate limits, circuit breakers and fair queueing.
 
-Due runs are grouped into partitions (`_jobs/partition_key.py`). All runs in a partition
+Due runs are grouped into partitions (`_jobs/limits/partition_key.py`). All runs in a partition
 have the same priority, fairness key, and limit keys, so checking the first run is
 enough. Limits with the same key form one `Rule`, as a job's `Rate` and `Concurrency` do
 by default. A run with several keys starts only if all of them have capacity.
 
 A claim is one transaction, `PartitionClaimer.claim` in `claims.py`. It takes these steps,
 each for all partitions together. The names in parentheses are methods of `PartitionSql`
-(`sql/partitions.py`). Each database has their complete statements in its own file, such
-as `backends/postgres/partitions.py`.
+(`sql/limits.py`). Each database has their complete statements in its own file, such
+as `backends/postgres/limits.py`.
 
 1. `cursor.py` seeks from one partition to the next in the index of due runs
    (`find_partitions`). From time to time, `placement.py` moves the due runs that have no

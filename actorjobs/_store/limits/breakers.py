@@ -7,7 +7,7 @@ from typing import Literal
 
 from sqlalchemy import Connection
 
-from actorjobs._jobs.partition_key import PartitionKey
+from actorjobs._jobs.limits.partition_key import PartitionKey
 from actorjobs._model.claims import Settlement
 from actorjobs._model.run import Outcome
 from actorjobs._store.context import StoreContext

@@ -13,12 +13,12 @@ from dataclasses import dataclass
 
 from sqlalchemy import ColumnElement, Connection, func
 
-from actorjobs._jobs.partition_key import PartitionKey
+from actorjobs._jobs.limits.partition_key import PartitionKey
 from actorjobs._model.claims import Claim
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.schema.tables import WAITING_SQL, as_indexed, runs
 from actorjobs._store.schema.typed_row import TypedRow
-from actorjobs._store.sql.partitions import CostRow
+from actorjobs._store.sql.limits import CostRow
 
 
 class Budgets:

@@ -14,13 +14,13 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from actorjobs._jobs.options.chunk import Chunk
-from actorjobs._jobs.partition_key import PartitionKey
+from actorjobs._jobs.limits.partition_key import PartitionKey
+from actorjobs._jobs.options.chunks import Chunk
 from actorjobs._model.claims import Claim
 from actorjobs._store.limits.placement import set_partition_keys
 from actorjobs._store.schema.columns import Values
 from actorjobs._store.sql.dialect import Dialect
-from actorjobs._store.sql.partitions import ChunkRow
+from actorjobs._store.sql.limits import ChunkRow
 
 MAX_CHUNK_LENGTH: Final = 16 * 1024 * 1024
 """The maximum total length of a chunk's stored payloads."""

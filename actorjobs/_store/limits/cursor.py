@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import TypeAlias
 
-from actorjobs._jobs.partition_key import PartitionKey
+from actorjobs._jobs.limits.partition_key import PartitionKey
 from actorjobs._model.claims import Claim
 from actorjobs._store.schema.columns import EPOCH
 from actorjobs._store.sql.scan_cursor import FULL_SCAN_INTERVAL, SLACK

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from typing import NamedTuple
 
-from actorjobs._jobs.partition_key import PartitionKey
+from actorjobs._jobs.limits.partition_key import PartitionKey
 from actorjobs._store.limits.budgets import Budgets
 
 MAX_FAIRNESS_KEYS = 10_000

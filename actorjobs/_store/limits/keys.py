@@ -22,8 +22,8 @@ from typing import NamedTuple
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
+from actorjobs._jobs.limits.partition_key import PartitionKey
 from actorjobs._jobs.options.limits import Rule
-from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.schema.bulk import fetch_among

@@ -14,9 +14,9 @@ from datetime import timedelta
 import orjson
 from sqlalchemy import ColumnElement, Connection, and_, delete, func, or_, select, text, update
 
+from actorjobs._jobs.limits.partition_key import PartitionKey, limit_name, limit_value
+from actorjobs._jobs.limits.partitions import Partitions
 from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, rule_from_json, rule_to_json
-from actorjobs._jobs.partition_key import PartitionKey, limit_name, limit_value
-from actorjobs._jobs.partitions import Partitions
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
 from actorjobs._store.engine.workers import load_active_metadata
 from actorjobs._store.limits.budgets import Demand, measure_demand

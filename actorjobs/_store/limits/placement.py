@@ -7,13 +7,13 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from actorjobs._jobs.partition_key import PartitionKey, Placement, has_order_value
+from actorjobs._jobs.limits.partition_key import PartitionKey, Placement, has_order_value
 from actorjobs._model.run import Envelope
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.tables import OrderRank
 from actorjobs._store.sql.corruption import read_json_column
 from actorjobs._store.sql.dialect import Dialect, NewKeys
-from actorjobs._store.sql.partitions import StoredRun
+from actorjobs._store.sql.limits import StoredRun
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 # The rank comes first, because on MySQL each assignment sees the earlier ones.

@@ -9,7 +9,7 @@ from typing import Any
 
 from sqlalchemy import Connection, Select, or_, select, update
 
-from actorjobs._jobs.partition_key import PARKED, PartitionKey, collect_limit_keys
+from actorjobs._jobs.limits.partition_key import PARKED, PartitionKey, collect_limit_keys
 from actorjobs._model.claims import NextAttempt
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.limits.budgets import measure_demand

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import TextClause
 
-from actorjobs._jobs.partition_key import PartitionKey, collect_limit_keys
-from actorjobs._jobs.partitions import Partitions
+from actorjobs._jobs.limits.partition_key import PartitionKey, collect_limit_keys
+from actorjobs._jobs.limits.partitions import Partitions
 from actorjobs._store.limits.limiter import SECOND, Limiter
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, RUNNING_SQL, WAITING_SQL
 from actorjobs._store.sql.syntax import SqlSyntax, statement

@@ -23,8 +23,8 @@ from sqlalchemy import (
     update,
 )
 
+from actorjobs._jobs.limits.partition_key import PartitionKey
 from actorjobs._jobs.options.queue import MAX_CONCURRENCY
-from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.run import RunState
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text
 from actorjobs._store.limits.overrides import row_to_setting

@@ -12,7 +12,7 @@ from sqlalchemy import ColumnElement, and_, false, func, not_, or_, select
 
 from actorjobs._codec.encryption import ENCRYPTED
 from actorjobs._jobs.dispatch.stored_fields import unstorable
-from actorjobs._model.journal import GENERATED_KEY
+from actorjobs._model.durable import GENERATED_KEY
 from actorjobs._model.run import RunFilter, RunState, as_names, expand_jobs, is_short_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.columns import has_short_id, id_ends_with

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from actorjobs._model.journal import GENERATED_KEY
+from actorjobs._model.durable import GENERATED_KEY
 from actorjobs._model.run import Run
 from actorjobs.errors import InvalidOption
 

@@ -18,7 +18,7 @@ import orjson
 from sqlalchemy import Boolean, Double, Table
 
 from actorjobs._codec import MAX_DEPTH, decode
-from actorjobs._model.journal import MessageState, StepKind, StepState
+from actorjobs._model.durable import MessageState, StepKind, StepState
 from actorjobs._model.run import (
     BatchState,
     Outcome,

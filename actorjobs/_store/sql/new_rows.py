@@ -13,8 +13,8 @@ from sqlalchemy import Double, TextClause, bindparam, text
 from actorjobs._codec import decode, encode
 from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._jobs.dispatch.stored_fields import STORED_FIELDS, to_stored_fields
+from actorjobs._jobs.limits.partition_key import PartitionKey
 from actorjobs._jobs.options.unique import unique_digest
-from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._model.payload_fingerprint import build_fingerprint
 from actorjobs._model.run import BLOCKED_UNTIL, Envelope, ReceivedEnvelope
 from actorjobs._model.unique_digest import UniqueDigest

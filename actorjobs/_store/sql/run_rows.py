@@ -12,7 +12,7 @@ from typing import Any, TypeVar, cast
 
 from actorjobs._codec import decode_frames
 from actorjobs._codec.encryption import is_encrypted, missing_key_error, parse_key_id
-from actorjobs._jobs.partition_key import PartitionKey
+from actorjobs._jobs.limits.partition_key import PartitionKey
 from actorjobs._model.run import (
     Attempt,
     Envelope,

@@ -14,7 +14,7 @@ from sqlalchemy import Connection
 
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.versions.payloads import has_same_arguments, is_partial, normalize_arguments
-from actorjobs._model.journal import GENERATED_KEY, EffectKey, effect_digest
+from actorjobs._model.durable import GENERATED_KEY, EffectKey, effect_digest
 from actorjobs._model.run import Envelope, Run
 from actorjobs._store.context import StoreContext
 from actorjobs._store.sql.dialect import KeyRange

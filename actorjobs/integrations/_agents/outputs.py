@@ -11,11 +11,11 @@ from pydantic_ai import ModelRetry, NativeOutput, PromptedOutput, RunContext, Te
 from pydantic_ai.exceptions import ToolRetryError
 
 from actorjobs import _codec as codec
-from actorjobs._jobs.context import get_internals
 from actorjobs._jobs.dispatch.routing import effect_scope
 from actorjobs._jobs.durable.gate import Gate
 from actorjobs._jobs.durable.steps import StepTry
 from actorjobs._jobs.durable.values import return_codec, type_codec
+from actorjobs._jobs.handler.context import get_internals
 from actorjobs.errors import ResultInvalid
 
 

@@ -12,7 +12,7 @@ from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable
 from actorjobs._jobs.payloads import ParametersPayload
 from actorjobs._jobs.subscriptions import is_pattern
-from actorjobs._model.journal import GENERATED_KEY
+from actorjobs._model.durable import GENERATED_KEY
 from actorjobs._model.run import After, Envelope
 from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._support.frozen import frozen

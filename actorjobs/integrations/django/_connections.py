@@ -26,7 +26,7 @@ from actorjobs._compat.django import (
     is_test_case_block,
     pop_executor,
 )
-from actorjobs._jobs.context import running_context
+from actorjobs._jobs.handler.context import running_context
 from actorjobs._support.framework_hooks import find_test_thread
 from actorjobs.errors import Cancel, InvalidOption
 from actorjobs.integrations.django._schema import database

@@ -9,7 +9,7 @@ from functools import partial
 
 from django.utils.log import RequireDebugTrue
 
-from actorjobs._jobs.context import running_context
+from actorjobs._jobs.handler.context import running_context
 from actorjobs.telemetry.logs import enable_loggers, find_handlers, is_console
 
 TASK_LOGGERS = ("django.tasks", "django_tasks")

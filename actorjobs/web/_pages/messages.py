@@ -11,8 +11,8 @@ import orjson
 from starlette.responses import Response
 
 from actorjobs import _codec as codec
-from actorjobs._admin.diagnostics.journal import find_open_entries
-from actorjobs._model.journal import MessageState, StepRecord
+from actorjobs._admin.diagnostics.durable import find_open_entries
+from actorjobs._model.durable import MessageState, StepRecord
 from actorjobs._model.run import Run
 from actorjobs._runtime.runtime import get_definitions
 from actorjobs.errors import PayloadInvalid, ResultInvalid, RunStateConflict

@@ -14,7 +14,7 @@ from actorjobs._admin.diagnostics.explain import Explanation
 from actorjobs._admin.operators.redaction import MAX_SHOWN_RECORDS, JournalView, RedactorRegistry
 from actorjobs._admin.operators.summaries import value_at
 from actorjobs._codec.redaction import OTHER_JSON_FIELDS, REDACTED, UNKNOWN, Redactor, is_secret_field
-from actorjobs._model.journal import MessageRecord, StepRecord
+from actorjobs._model.durable import MessageRecord, StepRecord
 from actorjobs._model.run import ErrorInfo, Run, RunState
 from actorjobs._model.streams import StreamEntry, join_fields, join_text, without_retracted
 from actorjobs._runtime.runtime import get_admin

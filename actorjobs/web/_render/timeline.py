@@ -9,9 +9,9 @@ from typing import Final, NamedTuple, TypeAlias
 
 from markupsafe import Markup
 
+from actorjobs._admin.diagnostics.durable import find_open_entries
 from actorjobs._admin.diagnostics.explain import find_resumptions, format_duration
-from actorjobs._admin.diagnostics.journal import find_open_entries
-from actorjobs._model.journal import STEP_KINDS, StepKind, StepRecord, StepState
+from actorjobs._model.durable import STEP_KINDS, StepKind, StepRecord, StepState
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Attempt, HistoryEntry, Outcome, Run, RunState
 from actorjobs.web._render import charts

@@ -19,14 +19,14 @@ from typing import Any, TypeVar
 import orjson
 
 import actorjobs as aj
-from actorjobs._jobs.context import ContextInternals, Signal
 from actorjobs._jobs.dispatch.request import DispatchRequest
 from actorjobs._jobs.dispatch.routing import with_step_key
 from actorjobs._jobs.durable.backend import Expiry
 from actorjobs._jobs.durable.context import attach_journal
 from actorjobs._jobs.durable.journal import CANCELED, DONE, FAILED, PENDING, JournalOptions
-from actorjobs._model import journal as model
-from actorjobs._model.journal import Entry, Snapshot, StepKind, WaitResult
+from actorjobs._jobs.handler.context import ContextInternals, Signal
+from actorjobs._model import durable as model
+from actorjobs._model.durable import Entry, Snapshot, StepKind, WaitResult
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason
 from actorjobs._runtime.inline.perform import LocalBackend

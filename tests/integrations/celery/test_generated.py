@@ -18,7 +18,7 @@ SCRIPT = """
 import asyncio, datetime, decimal, time, types, uuid
 from celery import Celery
 import actorjobs as aj
-from actorjobs._jobs.context import current_context
+from actorjobs._jobs.handler.context import current_context
 from actorjobs.integrations.celery._migration.module import migrate
 from actorjobs.testing.harness import JobHarness
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from actorjobs._jobs.options.unique import Unique
-from actorjobs._model.journal import EffectKey
+from actorjobs._model.durable import EffectKey
 from actorjobs._model.run import Accepted, Envelope, Outcome, RunState
 from actorjobs._store.lifecycle.replays import ReplayRefused
 from actorjobs._store.store import Store

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import select
 
 from actorjobs._jobs.options.unique import Unique
-from actorjobs._model.journal import Entry, Wait, WaitResult
+from actorjobs._model.durable import Entry, Wait, WaitResult
 from actorjobs._model.merging import COMMIT
 from actorjobs._model.run import Run, RunState, new_id
 from actorjobs._store.durable.inbox import Message

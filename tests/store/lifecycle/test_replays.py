@@ -8,7 +8,7 @@ import pytest
 
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.callback_key import build_callback_key
-from actorjobs._model.journal import EffectKey
+from actorjobs._model.durable import EffectKey
 from actorjobs._model.run import Accepted, Outcome, RunState
 from actorjobs._store.lifecycle.replays import ReplayRefused
 from actorjobs._store.store import Store

@@ -10,7 +10,7 @@ from sqlalchemy import select
 
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import NextAttempt
-from actorjobs._model.journal import Entry, RunKey, Wait
+from actorjobs._model.durable import Entry, RunKey, Wait
 from actorjobs._model.lifecycle import RESULT_REJECTED, Suspension
 from actorjobs._model.run import BatchState, Outcome, RunState, new_id
 from actorjobs._store.durable.inbox import Message

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.limits.partitions import Partitions
 from actorjobs._jobs.options.limits import Limit, rule_to_json
 from actorjobs._jobs.options.queue import Queue
-from actorjobs._jobs.partitions import Partitions
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
 from actorjobs._model.run import Envelope
 from actorjobs._store.records import WorkerMetadata

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from actorjobs._jobs.limits.partition_key import PartitionKey
 from actorjobs._jobs.options.limits import Rule
-from actorjobs._jobs.partition_key import PartitionKey
 from actorjobs._store.limits.budgets import Budgets
 from actorjobs._store.limits.fairness import Capacity, FairQueueState, choose
 from actorjobs._store.limits.limiter import Limiter
-from actorjobs._store.sql.partitions import CostRow
+from actorjobs._store.sql.limits import CostRow
 from tests.store.conformance.support import JOB, row_to_claim
 
 

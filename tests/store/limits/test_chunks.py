@@ -14,7 +14,7 @@ from actorjobs._model.claims import Claim, ClaimResult
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._store.limits import claims
 from actorjobs._store.limits.chunks import select_members
-from actorjobs._store.sql.partitions import ChunkRow
+from actorjobs._store.sql.limits import ChunkRow
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from tests.store.conformance.features.limits import OTHER, accepted

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from actorjobs._jobs.partition_key import PartitionKey
+from actorjobs._jobs.limits.partition_key import PartitionKey
 from actorjobs._model.claims import Claim
 from actorjobs._store.limits.cursor import HOT_PARTITION_THRESHOLD, UNREAD, Candidates, PartitionCursor
 from actorjobs._store.schema.columns import EPOCH

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from actorjobs._jobs.partition_key import PartitionKey
+from actorjobs._jobs.limits.partition_key import PartitionKey
 from actorjobs._store.limits import fairness
 from actorjobs._store.limits.fairness import Capacity, Choice, FairQueueState, choose
 

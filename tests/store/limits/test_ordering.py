@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
-from actorjobs._jobs.partition_key import PartitionKey
+from actorjobs._jobs.limits.partition_key import PartitionKey
 from actorjobs._model.claims import ClaimRequest
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._model.run import Outcome

@@ -13,7 +13,7 @@ import actorjobs as aj
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim
-from actorjobs._model.journal import GENERATED_KEY
+from actorjobs._model.durable import GENERATED_KEY
 from actorjobs._model.merging import COMMIT
 from actorjobs._model.run import Accepted, Envelope, Outcome, new_id
 from actorjobs._store.schema.tables import schedules

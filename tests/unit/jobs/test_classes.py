@@ -17,13 +17,13 @@ import pytest
 from pydantic import BaseModel, Field, RootModel
 from typing_extensions import TypeAliasType
 
-from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.declare.classes import Job
 from actorjobs._jobs.declare.discovery import find_definitions, get_definition
 from actorjobs._jobs.declare.function import job
 from actorjobs._jobs.declare.ref import JobRef
 from actorjobs._jobs.dispatch.request import Dispatchable
-from actorjobs._jobs.options.chunk import Chunk
+from actorjobs._jobs.handler.context import JobContext
+from actorjobs._jobs.options.chunks import Chunk
 from actorjobs._jobs.options.spec import JOB_CHECKS, JobOptions
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.retry import Fixed, Retry

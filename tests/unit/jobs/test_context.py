@@ -14,12 +14,12 @@ import pytest
 from pydantic import BaseModel
 
 from actorjobs import DurableContext
-from actorjobs._jobs.chunks import Payloads
-from actorjobs._jobs.context import ContextInternals, JobContext, current_context, running_context
 from actorjobs._jobs.declare.classes import Job
 from actorjobs._jobs.declare.function import job
 from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.routing import bind_handler, dispatching_through
+from actorjobs._jobs.handler.chunks import Payloads
+from actorjobs._jobs.handler.context import ContextInternals, JobContext, current_context, running_context
 from actorjobs._model.run import Accepted, CancelReason, Envelope
 from actorjobs.errors import ActorJobsError, AttemptCanceled, ContextMissing, Fail, InvalidOption, PayloadInvalid
 from actorjobs.testing import FakeContext, RecordingDispatcher, fake_context

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, Field
 
-from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.declare.classes import Job
 from actorjobs._jobs.declare.function import job
 from actorjobs._jobs.declare.ref import JobRef
 from actorjobs._jobs.dispatch.request import RunHandle, build_request
 from actorjobs._jobs.dispatch.routing import bind_handler, dispatching_through
+from actorjobs._jobs.handler.context import JobContext
 from actorjobs._jobs.options.defaults import JobDefaults, apply_defaults
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.tenant import tenant

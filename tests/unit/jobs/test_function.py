@@ -16,11 +16,11 @@ import pytest
 from pydantic import BaseModel, Field, PlainSerializer, RootModel, SecretStr
 
 from actorjobs._codec import encode
-from actorjobs._jobs import context
-from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.declare.function import job
 from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.handler import context
+from actorjobs._jobs.handler.context import JobContext
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.retry import Exponential, Fixed, Retry
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid

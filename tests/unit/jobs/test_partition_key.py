@@ -2,7 +2,7 @@
 
 import pytest
 
-from actorjobs._jobs.partition_key import SEPARATOR, PartitionKey
+from actorjobs._jobs.limits.partition_key import SEPARATOR, PartitionKey
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from uuid import UUID
 
 import pytest
 
-from actorjobs._model.journal import (
+from actorjobs._model.durable import (
     EffectKey,
     Entry,
     RunKey,

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from actorjobs._model.journal import Entry, Role, StepKind
+from actorjobs._model.durable import Entry, Role, StepKind
 from actorjobs._model.recovery import Recovery, decide_recovery, find_endings, select_repeatable, with_failures
 
 LEFT = "0.0/"

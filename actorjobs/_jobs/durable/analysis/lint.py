@@ -17,7 +17,6 @@ from weakref import WeakKeyDictionary
 
 import anyio
 
-from actorjobs._jobs.context import DURABLE_METHODS
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.durable.analysis.function import (
     STEPS,
@@ -30,6 +29,7 @@ from actorjobs._jobs.durable.analysis.function import (
 )
 from actorjobs._jobs.durable.analysis.keys import find_steps_with_run_key
 from actorjobs._jobs.durable.analysis.source import FunctionNode
+from actorjobs._jobs.handler.context import DURABLE_METHODS
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid, RunCanceled, RunFailed, StepFailed
 
 logger = logging.getLogger("actorjobs.runtime")

@@ -14,7 +14,7 @@ from actorjobs._codec import TypeCodec, encode
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.durable.analysis.source import Source, read_handler, walk_body
 from actorjobs._jobs.durable.values import message_codec, return_codec, type_codec
-from actorjobs._model.journal import StepKind, StepRecord, StepState
+from actorjobs._model.durable import StepKind, StepRecord, StepState
 from actorjobs.errors import ResultInvalid
 
 _Codecs: TypeAlias = "defaultdict[str, list[TypeCodec | None]]"

@@ -19,8 +19,8 @@ from celery.exceptions import Retry, SoftTimeLimitExceeded
 from kombu.pools import producers
 from kombu.utils.json import dumps
 
-from actorjobs._jobs.context import JobContext, current_context
 from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.handler.context import JobContext, current_context
 from actorjobs._model.retry import UncountedFailure
 from actorjobs._support import platform
 from actorjobs.errors import ActorJobsError, Cancel, Fail, Snooze

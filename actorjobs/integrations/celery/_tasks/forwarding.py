@@ -8,7 +8,7 @@ from typing import Any
 from celery import Celery
 from kombu.pools import producers
 
-from actorjobs._jobs.context import current_context
+from actorjobs._jobs.handler.context import current_context
 from actorjobs.integrations.celery._tasks.backend import prepare_backend
 from actorjobs.integrations.celery._transport.consumer import with_publisher_confirms
 from actorjobs.integrations.celery._transport.message import extract_reprs

@@ -6,7 +6,7 @@ import socket
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.handler.context import JobContext
 from actorjobs._model.run import Run
 from actorjobs.integrations.celery._transport.message import (
     REQUEST_HEADERS,

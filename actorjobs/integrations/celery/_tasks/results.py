@@ -10,8 +10,8 @@ from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery import Celery
 from celery.app.task import Context
 
-from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.dispatch.routing import Dispatcher, find_dispatcher
+from actorjobs._jobs.handler.context import JobContext
 from actorjobs._jobs.tenant import tenant
 from actorjobs._model.run import ErrorInfo, Observation, Outcome, Run, RunState, describe_state
 from actorjobs._runtime.runtime import Runtime, get_definitions

@@ -19,10 +19,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
 from actorjobs._compat.django import set_return_value
-from actorjobs._jobs.context import current_context
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.declare.function import job
 from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.handler.context import current_context
 from actorjobs._jobs.options.limits import check_limits
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.spec import DEFAULT_PRIORITY, JobOptions, check_job_name

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 
-from actorjobs._model.journal import StepRecord, StepState, iter_forks
+from actorjobs._model.durable import StepRecord, StepState, iter_forks
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Run, RunState
 

@@ -12,9 +12,9 @@ from pydantic import BaseModel
 
 from actorjobs._codec import encode
 from actorjobs._codec.encryption import missing_key_error
-from actorjobs._jobs.context import current_context
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, JobClass
 from actorjobs._jobs.dispatch.routing import find_dispatcher
+from actorjobs._jobs.handler.context import current_context
 from actorjobs._jobs.payloads import ParametersPayload
 from actorjobs._model.run import RAW_VERSION, Run
 from actorjobs._support.framework_hooks import find_definition

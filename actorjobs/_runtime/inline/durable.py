@@ -11,7 +11,7 @@ import orjson
 
 from actorjobs._jobs.durable.backend import Expiry, JournalBackend
 from actorjobs._jobs.durable.values import message_codec
-from actorjobs._model.journal import Entry, Snapshot, StepState, Wait, WaitResult, with_outcome
+from actorjobs._model.durable import Entry, Snapshot, StepState, Wait, WaitResult, with_outcome
 from actorjobs._model.run import CancelReason, Run, RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs.errors import ContextMissing

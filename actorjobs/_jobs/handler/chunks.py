@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NoReturn, TypeAlias
 
-from actorjobs._jobs.context import C, ContextInternals, JobContext, R, split_results
 from actorjobs._jobs.dispatch.request import DispatchRequest, RunHandle
+from actorjobs._jobs.handler.context import C, ContextInternals, JobContext, R, split_results
 from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs.errors import Fail, InvalidOption
 

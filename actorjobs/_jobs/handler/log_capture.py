@@ -7,8 +7,8 @@ from contextvars import ContextVar
 from functools import cache
 
 from actorjobs._compat.logging import intercept_records
-from actorjobs._jobs.context import ContextInternals, get_internals, running_context
-from actorjobs._jobs.logs import JOB_LOGGER
+from actorjobs._jobs.handler.context import ContextInternals, get_internals, running_context
+from actorjobs._jobs.handler.logs import JOB_LOGGER
 
 is_capture_paused: ContextVar[bool] = ContextVar("actorjobs_is_capture_paused", default=False)
 """Whether to skip records, because a child process has already captured them."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from actorjobs._jobs.limits.partition_key import digest_value
 from actorjobs._jobs.options.limits import MAX_RATE, Rate
-from actorjobs._jobs.partition_key import digest_value
 from actorjobs.errors import PayloadInvalid
 
 

@@ -15,12 +15,12 @@ from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.group_commit import LOCKED_SECONDS, Commit, GroupCommit, GroupCommitWriter, RetryItem
 from actorjobs._engine.poison import record_progress
 from actorjobs._engine.services import Services
-from actorjobs._jobs.context import Signal
 from actorjobs._jobs.durable.backend import Expiry
 from actorjobs._jobs.durable.branches import STAY_SECONDS
 from actorjobs._jobs.durable.journal import Journal
+from actorjobs._jobs.handler.context import Signal
 from actorjobs._model.claims import Fence
-from actorjobs._model.journal import Entry, Snapshot, StepState, Wait, WaitResult
+from actorjobs._model.durable import Entry, Snapshot, StepState, Wait, WaitResult
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.poison import is_new_checkpoint
 from actorjobs._model.run import CancelReason, Run

@@ -8,9 +8,9 @@ from datetime import datetime
 
 from actorjobs._jobs.durable.backend import Expiry
 from actorjobs._jobs.durable.journal import Journal
-from actorjobs._model.journal import Entry
+from actorjobs._model.durable import Entry
 from actorjobs._model.transaction import Transaction
-from actorjobs._runtime.inline.journal import MemoryJournal
+from actorjobs._runtime.inline.durable import MemoryJournal
 from actorjobs.testing._dispatcher import watch_transaction
 from actorjobs.testing._runs import NeedsHarness
 

@@ -1,0 +1,1 @@
+"""The context of a running handler, with its logs and its open transactions."""
