@@ -232,7 +232,7 @@ class Batches:
             return envelope.model_copy(update=changes | {"unique": None})
 
         envelopes = [bind(envelope, kind) for kind, group in callbacks.items() for envelope in group]
-        await self._pipeline.accept_many(envelopes, commit=commit)
+        await self._pipeline.process_many(envelopes, commit=commit)
 
     async def seal(self, batch_id: str) -> BatchInfo:
         """Seal an abandoned batch, so that it can finish with the runs that it has.

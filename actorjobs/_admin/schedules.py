@@ -218,7 +218,7 @@ class Schedules:
         schedule = await self._store.schedules.get(name)
         envelope = stamp_envelope(envelope, name, self._services.clock.now(), schedule.tz)
         # Like a tick, this skips dispatch middleware.
-        accepted = await self._pipeline.accept(envelope, middleware=())
+        accepted = await self._pipeline.process(envelope, middleware=())
         await self._audit.record_done(
             "run now", f"schedule {name}, as run {accepted.run_id}", runs=1, tenant=envelope.tenant
         )

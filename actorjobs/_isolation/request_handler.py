@@ -84,7 +84,7 @@ class RequestHandler:
                 if request["trace"] is not None:
                     self._services.tracer.attach_context(request["trace"])
                 envelopes = [Envelope.model_validate(data) for data in request["envelopes"]]
-                return [to_json(result) for result in await self._accept(envelopes)]
+                return [to_json(result) for result in await self._submit(envelopes)]
             case "batch":
                 return to_json(await self._dispatcher.batches.get(request["batch_id"]))
             case "tree":
@@ -113,13 +113,13 @@ class RequestHandler:
             case _:
                 raise KeyError(request["method"])
 
-    async def _accept(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
+    async def _submit(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
         has_applied_middleware.set(True)  # Each request has its own context.
         batch = self._ctx.batch
         if batch is not None and all(envelope.batch == batch.id for envelope in envelopes):
-            return await batch._accept_many(envelopes)
+            return await batch._submit_many(envelopes)
         if len(envelopes) != 1:
-            return await self._dispatcher._accept_many(envelopes)
+            return await self._dispatcher._submit_many(envelopes)
         if self._services.hooks.dispatch_middleware:  # It may have changed the payload.
             check_envelope(envelopes[0], self._services.registry)
-        return [await self._dispatcher._accept(envelopes[0])]
+        return [await self._dispatcher._submit(envelopes[0])]

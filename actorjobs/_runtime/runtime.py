@@ -526,7 +526,7 @@ class Runtime(DispatchMixin, Dispatcher):
         if isinstance(job, Envelope):
             check_envelope(job, self._registry)
         request = build_request(job, *args, **kwargs)
-        accepted = await self._accept(request.envelope, tx=request.tx)
+        accepted = await self._submit(request.envelope, tx=request.tx)
         return request.build_handle(accepted, self._handle_source)
 
     async def dispatch_many(
@@ -563,7 +563,7 @@ class Runtime(DispatchMixin, Dispatcher):
         """
         check_envelope_list(envelopes)
         sequence = envelopes if isinstance(envelopes, Envelopes) else list(envelopes)
-        accepted = await self._accept_many(sequence, tx=tx)
+        accepted = await self._submit_many(sequence, tx=tx)
         source = self._handle_source
         views = shared_views(sequence)
         jobs = {envelope.job for envelope in views}
@@ -657,20 +657,20 @@ class Runtime(DispatchMixin, Dispatcher):
         # The runtimes of other shards have the same jobs.
         return parent if getattr(parent, "namespace", None) in (None, self._options.declared_namespace) else None
 
-    async def _accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+    async def _submit(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         """Run an envelope through dispatch middleware and the policy, and store it."""
         if self._opened is None:
             parent = self._find_parent()
             if parent is not None:
-                return await parent._accept(envelope, tx=tx)
-        return await self._get_pipeline([envelope]).accept(with_step_key(envelope), tx)
+                return await parent._submit(envelope, tx=tx)
+        return await self._get_pipeline([envelope]).process(with_step_key(envelope), tx)
 
-    async def _accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
+    async def _submit_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
         """Store several envelopes atomically."""
         parent = self._find_parent()
         if parent is not None:
-            return await parent._accept_many(envelopes, tx=tx)
-        return await self._get_pipeline(envelopes).accept_many(with_step_keys(envelopes), tx)
+            return await parent._submit_many(envelopes, tx=tx)
+        return await self._get_pipeline(envelopes).process_many(with_step_keys(envelopes), tx)
 
     def _get_pipeline(self, envelopes: Sequence[Envelope], *, blocking: bool = False) -> DispatchPipeline:
         """Return the pipeline for a dispatch, or count it as failed if the runtime cannot open."""
@@ -956,20 +956,20 @@ class Runtime(DispatchMixin, Dispatcher):
             raise NoRuntime(f"This runtime is not open. {how_to_open()}")
         return session
 
-    def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+    def _submit_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         """Store an envelope from a thread other than the event loop's."""
         envelope = with_step_key(envelope)
         pipeline = self._get_pipeline([envelope], blocking=True)
         if tx is None:
-            return self.run_sync(lambda: self._accept(envelope))
-        return pipeline.accept_in_sync([envelope], tx, run_sync=self.run_sync)[0]
+            return self.run_sync(lambda: self._submit(envelope))
+        return pipeline.process_in_sync([envelope], tx, run_sync=self.run_sync)[0]
 
-    def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
+    def _submit_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
         envelopes = with_step_keys(envelopes)
         pipeline = self._get_pipeline(envelopes, blocking=True)
         if tx is None:
-            return self.run_sync(lambda: self._accept_many(envelopes))
-        return pipeline.accept_in_sync(envelopes, tx, run_sync=self.run_sync)
+            return self.run_sync(lambda: self._submit_many(envelopes))
+        return pipeline.process_in_sync(envelopes, tx, run_sync=self.run_sync)
 
     def _read_sync(self, run_id: str) -> tuple[Run, Sequence[Attempt]]:
         """Return a run and its attempts, from a thread other than the event loop's."""

@@ -37,7 +37,7 @@ class BaseDispatcher(DispatchMixin):
 
     def __init__(self, jobs: Iterable[Any] = ()) -> None:
         self._definitions = {definition.name: definition for definition in map(get_definition, jobs)}
-        self._runs = MemoryRuns(self._accept)
+        self._runs = MemoryRuns(self._submit)
         self._override: AbstractContextManager[None] | None = None
 
     def __enter__(self) -> Self:
@@ -68,19 +68,19 @@ class BaseDispatcher(DispatchMixin):
     async def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RunHandle[Any]:
         return await build_request(job, *args, **kwargs).send(self)
 
-    async def _accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        return (await self._accept_many([envelope], tx=tx))[0]
+    async def _submit(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+        return (await self._submit_many([envelope], tx=tx))[0]
 
-    async def _accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
+    async def _submit_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
         add = partial(self._add, with_step_keys(envelopes), tx)
         if tx is None and (caller := find_sync_caller()):
             return await caller.call_sync(add)
         return add()
 
-    def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        return self._accept_many_sync([envelope], tx)[0]
+    def _submit_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+        return self._submit_many_sync([envelope], tx)[0]
 
-    def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
+    def _submit_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
         return self._add(with_step_keys(envelopes), tx)
 
     def _add(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:

@@ -96,7 +96,7 @@ class Dispatches:
         if envelope.tenant == "blocked":
             raise PolicyDenied("Denied.")
 
-    async def accept(self, envelope: Envelope) -> Accepted:
+    async def enqueue_dispatch(self, envelope: Envelope) -> Accepted:
         [result] = self.insert_in_sync([envelope], "group commit")
         return result
 
@@ -116,10 +116,10 @@ class Dispatches:
 
     async def dispatch(self, path: str, *envelopes: Envelope, tx: Any = None) -> Sequence[Accepted]:
         if path == "one":
-            return [await self.pipeline.accept(envelopes[0], tx)]
+            return [await self.pipeline.process(envelopes[0], tx)]
         if path == "many":
-            return await self.pipeline.accept_many(envelopes, tx)
-        return self.pipeline.accept_in_sync(envelopes, tx or Session(), run_sync=run_without_a_loop)
+            return await self.pipeline.process_many(envelopes, tx)
+        return self.pipeline.process_in_sync(envelopes, tx or Session(), run_sync=run_without_a_loop)
 
 
 def run_without_a_loop(make: Callable[[], Awaitable[None]]) -> None:
@@ -210,7 +210,7 @@ async def test_dependent_run_must_be_able_to_start_within_its_deadline(path: str
 
 async def test_replay_skips_only_the_policy() -> None:
     dispatches = Dispatches(policy=True, hooks=Hooks(dispatch_middleware=[add_tag]))
-    await dispatches.pipeline.accept(message(tenant="blocked"), is_replay=True)
+    await dispatches.pipeline.process(message(tenant="blocked"), is_replay=True)
     assert [item.tags for item in dispatches.stored] == [("tagged",)]
 
 
@@ -244,7 +244,7 @@ async def test_changes_by_middleware_are_validated() -> None:
 
     for middleware in (replace_payload, grow_payload):
         with pytest.raises(PayloadInvalid):
-            await Dispatches().pipeline.accept(message(), middleware=[middleware])
+            await Dispatches().pipeline.process(message(), middleware=[middleware])
 
 
 @pytest.mark.parametrize("inspector", [None, "policy", "middleware", "tracer", "limits"])
@@ -257,7 +257,7 @@ async def test_bulk_envelopes_stay_packed_unless_something_inspects_each(inspect
     dispatches = Dispatches(**options.get(inspector, {}))
     if inspector == "limits":
         dispatches.services.registry.add([limited])
-    await dispatches.pipeline.accept_many(send.envelopes([Message(text="a"), Message(text="b")]))
+    await dispatches.pipeline.process_many(send.envelopes([Message(text="a"), Message(text="b")]))
     [(envelopes, _)] = dispatches.inserts
     assert isinstance(envelopes, Envelopes) is (inspector is None)
 
@@ -269,9 +269,9 @@ async def test_trace_of_the_caller_is_continued_even_without_spans(path: str) ->
     envelopes = send.envelopes([Message(text="a"), Message(text="b")])
     with trace.use_span(span):
         if path == "one":
-            await dispatches.pipeline.accept(envelopes[0])
+            await dispatches.pipeline.process(envelopes[0])
         else:
-            await dispatches.pipeline.accept_many(envelopes)
+            await dispatches.pipeline.process_many(envelopes)
     assert {item.trace_id for item in dispatches.stored} == {f"{1:032x}"}
 
 
@@ -296,9 +296,9 @@ async def test_packed_envelopes_are_still_checked() -> None:
 
     pipeline = Dispatches().pipeline
     with pytest.raises(UnknownQueue):
-        await pipeline.accept_many(send.envelopes([Message(text="a")] * 2, queue="undeclared"))
+        await pipeline.process_many(send.envelopes([Message(text="a")] * 2, queue="undeclared"))
     with pytest.raises(PayloadInvalid):
-        await pipeline.accept_many(aj.JobRef("dispatch:send", Other, None).envelopes([Other(number=1)] * 2))
+        await pipeline.process_many(aj.JobRef("dispatch:send", Other, None).envelopes([Other(number=1)] * 2))
 
 
 async def test_custom_commit_replaces_the_insert() -> None:
@@ -306,7 +306,7 @@ async def test_custom_commit_replaces_the_insert() -> None:
         return [Accepted(run_id="custom", existing=False) for _ in envelopes]
 
     dispatches = Dispatches()
-    [result] = await dispatches.pipeline.accept_many([message()], commit=commit)
+    [result] = await dispatches.pipeline.process_many([message()], commit=commit)
     assert (result.run_id, dispatches.inserts) == ("custom", [])
 
 
@@ -346,7 +346,7 @@ def test_insert_is_repeatable_only_if_it_would_find_its_own_runs(
 async def test_outage_is_retried_until_the_timeout_and_reports_any_possible_commit(may_have_committed: bool) -> None:
     dispatches = Dispatches(wait=WAIT)
     dispatches.errors = [outage(may_have_committed=may_have_committed), *(outage() for _ in range(100))]
-    dispatching = asyncio.create_task(dispatches.pipeline.accept(message()))
+    dispatching = asyncio.create_task(dispatches.pipeline.process(message()))
     await dispatches.clock.advance(0.5)
     assert len(dispatches.inserts) == 3
     await dispatches.clock.advance(9.25)
@@ -363,7 +363,7 @@ async def test_run_that_an_earlier_try_may_have_created_is_reported_as_new(may_h
     dispatches = Dispatches(wait=WAIT)
     dispatches.errors = [outage(may_have_committed=may_have_committed), outage()]
     dispatches.finds_existing = True
-    dispatching = asyncio.create_task(dispatches.pipeline.accept(message()))
+    dispatching = asyncio.create_task(dispatches.pipeline.process(message()))
     await dispatches.clock.advance(1)
     assert dispatching.result().existing is not may_have_committed
 
@@ -377,7 +377,7 @@ async def test_dispatch_is_not_retried_if_that_is_unsafe_or_pointless(case: str,
     dispatches.errors = [outage(may_have_committed=case == "not repeatable", kind=kind)]
     dispatches.is_stopping = case == "closing"
     tx = Session() if case == "transaction" else None
-    dispatching = asyncio.create_task(dispatches.pipeline.accept(message(retention=0), tx))
+    dispatching = asyncio.create_task(dispatches.pipeline.process(message(retention=0), tx))
     await dispatches.clock.advance(1)
     assert len(dispatches.inserts) == tries
     assert type(dispatching.exception()) is (kind if tries == 1 else type(None))

@@ -277,7 +277,7 @@ def found(item: Envelope) -> Accepted:
 class TestDispatches:
     async def test_keyed_dispatches_are_inserted_separately_in_dispatch_order(self, writes: Writer) -> None:
         envelopes = [envelope(idempotency_key=key) for key in "bca"] + [envelope(unique={}), envelope()]
-        results = await asyncio.gather(*map(writes.writer.accept, envelopes))
+        results = await asyncio.gather(*map(writes.writer.enqueue_dispatch, envelopes))
         assert [result.run_id for result in results] == [item.id for item in envelopes]
         keys = [[item.idempotency_key for item in group] for group in writes.inserts.groups]
         assert keys == [["b", "c", "a", None], [None]]
@@ -285,19 +285,19 @@ class TestDispatches:
     async def test_job_messages_share_one_group_per_queue_with_or_without_keys(self, writes: Writer) -> None:
         fields = [{"idempotency_key": "b"}, {}, {"idempotency_key": "a"}, {"queue": "other"}]
         envelopes = [ReceivedEnvelope(**dict(envelope(**values)), body_digest="") for values in fields]
-        await asyncio.gather(*map(writes.writer.accept, envelopes))
+        await asyncio.gather(*map(writes.writer.enqueue_dispatch, envelopes))
         assert writes.inserts.groups == [envelopes[:3], envelopes[3:]]
 
     async def test_only_committed_runs_are_announced(self, writes: Writer) -> None:
         good = envelope()
         writes.inserts.responses = [[ValueError(), Accepted(run_id=good.id, existing=False)]]
-        await asyncio.gather(*map(writes.writer.accept, [envelope(), good]), return_exceptions=True)
+        await asyncio.gather(*map(writes.writer.enqueue_dispatch, [envelope(), good]), return_exceptions=True)
         [(_, attempts, _)] = writes.notifier.notified
         assert [attempt.run_id for attempt in attempts] == [good.id]
 
     async def test_insert_that_has_notified_other_workers_only_wakes_this_one(self, writes: Writer) -> None:
         writes.inserts.responses = [Notified([Accepted(run_id="a", existing=False)])]
-        await writes.writer.accept(envelope())
+        await writes.writer.enqueue_dispatch(envelope())
         assert (writes.notifier.woken, writes.notifier.notified) == ([QUEUE], [])
 
     @pytest.mark.parametrize("may_have_committed", [False, True])
@@ -306,13 +306,13 @@ class TestDispatches:
     ) -> None:
         own = envelope()
         writes.inserts.responses = [outage(may_have_committed=may_have_committed), [found(own), found(envelope())]]
-        results = await asyncio.gather(*map(writes.writer.accept, [own, envelope()]))
+        results = await asyncio.gather(*map(writes.writer.enqueue_dispatch, [own, envelope()]))
         assert [result.existing for result in results] == [not may_have_committed, True]
 
     async def test_retried_insert_leaves_a_job_message_to_be_compared_with_its_run(self, writes: Writer) -> None:
         message = ReceivedEnvelope(**dict(envelope()), body_digest="digest")
         writes.inserts.responses = [outage(may_have_committed=True), [found(message)]]
-        assert (await writes.writer.accept(message)).existing
+        assert (await writes.writer.enqueue_dispatch(message)).existing
 
     @pytest.mark.parametrize(("first", "second"), [(False, False), (True, False), (False, True)])
     async def test_second_failure_reports_whether_either_try_may_have_committed(
@@ -321,7 +321,7 @@ class TestDispatches:
         for response in (outage(may_have_committed=second), [outage(may_have_committed=second)]):
             writes.inserts.responses = [outage(may_have_committed=first), response]
             with pytest.raises(aj.StoreUnavailable) as caught:
-                await writes.writer.accept(envelope())
+                await writes.writer.enqueue_dispatch(envelope())
             assert caught.value.may_have_committed is (first or second)
 
 
@@ -395,8 +395,8 @@ class TestStop:
     ) -> None:
         writer = writes.writer
         start_write: dict[str, Callable[[], asyncio.Future[Any]]] = {
-            "dispatch": lambda: writer.accept(envelope()),
-            "keyed": lambda: writer.accept(envelope(idempotency_key="key")),
+            "dispatch": lambda: writer.enqueue_dispatch(envelope()),
+            "keyed": lambda: writer.enqueue_dispatch(envelope(idempotency_key="key")),
             "claim": lambda: writes.claim(QUEUE),
             "separate claim": lambda: writes.claim(QUEUE, partitioned=True),
             "progress": lambda: writer.progress_updates.put((row_to_claim("a").fence, "progress", "{}")),
@@ -411,7 +411,7 @@ class TestStop:
         await clock.advance(60)
         assert (stopping.done(), writer.is_writing, writer.is_idle) == (False, True, False)
         with pytest.raises(NoRuntime):
-            writer.accept(envelope())
+            writer.enqueue_dispatch(envelope())
         may_commit.set()
         await clock.settle()
         assert (stopping.done(), write.exception()) == (True, None)

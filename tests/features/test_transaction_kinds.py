@@ -368,11 +368,11 @@ def test_testing_dispatchers_follow_a_scoped_session(make: Callable[[], Any]) ->
     dispatcher = make()
     for end, is_kept in ((session.rollback, False), (session.commit, True)):
         envelope = mail.envelope()
-        dispatcher._accept_sync(envelope, tx=session)
+        dispatcher._submit_sync(envelope, tx=session)
         end()
-        assert dispatcher._accept_sync(envelope.model_copy()).existing is is_kept
+        assert dispatcher._submit_sync(envelope.model_copy()).existing is is_kept
     with pytest.raises(aj.InvalidOption, match="tx must be"):
-        dispatcher._accept_sync(mail.envelope(), tx=sessionmaker())
+        dispatcher._submit_sync(mail.envelope(), tx=sessionmaker())
 
 
 async def test_schedule_follows_the_transaction(every_url: str) -> None:

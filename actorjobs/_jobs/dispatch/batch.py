@@ -189,11 +189,11 @@ class Batch:
             InvalidOption: An option is invalid. Batches do not support `tx`.
         """
         if _is_chain(job):
-            return job._build_handle(await self._accept_many(self._adopt_chain(job)), self._dispatcher)
+            return job._build_handle(await self._submit_many(self._adopt_chain(job)), self._dispatcher)
         request = self._request(job, *args, **kwargs)
         if not self._is_resumed:
             return await request.send(self._dispatcher)
-        [accepted] = await self._accept_many([request.envelope])
+        [accepted] = await self._submit_many([request.envelope])
         return request.build_handle(accepted, self._dispatcher)
 
     def dispatch_sync(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
@@ -202,7 +202,7 @@ class Batch:
             matches = self._match_sync(self._adopt_chain(job))
             new = [match for match in matches if isinstance(match, Envelope)]
             dispatcher = find_dispatcher(job._envelopes[0].job)
-            results = _merge(matches, dispatcher._accept_many_sync(new, None) if new else ())
+            results = _merge(matches, dispatcher._submit_many_sync(new, None) if new else ())
             return job._build_handle(results, dispatcher)
         request = self._request(job, *args, **kwargs)
         [match] = self._match_sync([request.envelope])
@@ -247,19 +247,19 @@ class Batch:
             RunStateConflict: The batch has finished.
         """
         members = map_envelopes(envelopes, lambda envelope: self._request(envelope).envelope)
-        accepted = await self._accept_many(members)
+        accepted = await self._submit_many(members)
         return [
             build_request(envelope).build_handle(result, self._dispatcher)
             for envelope, result in zip(shared_views(members), accepted, strict=True)
         ]
 
-    async def _accept_many(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
+    async def _submit_many(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
         """Dispatch the batch's envelopes, skipping runs that an earlier attempt added."""
         if not self._is_resumed:
-            return await self._dispatcher._accept_many(envelopes)
+            return await self._dispatcher._submit_many(envelopes)
         matches = await self._match(envelopes)
         new = [match for match in matches if isinstance(match, Envelope)]
-        return _merge(matches, await self._dispatcher._accept_many(new) if new else ())
+        return _merge(matches, await self._dispatcher._submit_many(new) if new else ())
 
     async def _match(self, envelopes: Sequence[Envelope]) -> Sequence[Envelope | Accepted]:
         if self._match_prior is None:

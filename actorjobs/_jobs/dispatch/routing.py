@@ -100,17 +100,17 @@ class Dispatcher(Protocol):
         """Return `True` if a job with this name is registered."""
         ...
 
-    async def _accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted: ...
+    async def _submit(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted: ...
 
-    async def _accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
+    async def _submit_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
         """Accept the envelopes atomically."""
         ...
 
-    def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+    def _submit_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         """Accept an envelope from a thread other than the event loop's thread."""
         ...
 
-    def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
+    def _submit_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
         """Accept the envelopes atomically, from a thread other than the event loop's."""
         ...
 

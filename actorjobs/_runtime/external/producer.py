@@ -215,7 +215,7 @@ class Producer(DispatchMixin, Dispatcher):
         """
         raise StoreRequired(needs_database("Dispatching several runs atomically"))
 
-    async def _accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+    async def _submit(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         """Publish an envelope, and wait for RabbitMQ's confirmation."""
         if tx is not None:
             raise StoreRequired(needs_database("A dispatch with tx="))
@@ -238,16 +238,16 @@ class Producer(DispatchMixin, Dispatcher):
             results.append(accepted)
         return accepted
 
-    async def _accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
+    async def _submit_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
         """Reject an atomic dispatch, which RabbitMQ cannot provide."""
         await self.dispatch_many(envelopes, tx=tx)
 
-    def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+    def _submit_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         """Publish an envelope from a thread other than the event loop's."""
-        return run_on_loop(self._session.loop, lambda: self._accept(envelope, tx=tx))
+        return run_on_loop(self._session.loop, lambda: self._submit(envelope, tx=tx))
 
-    def _accept_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
-        return run_on_loop(self._session.loop, lambda: self._accept_many(envelopes, tx=tx))
+    def _submit_many_sync(self, envelopes: Sequence[Envelope], tx: Transaction | None) -> Sequence[Accepted]:
+        return run_on_loop(self._session.loop, lambda: self._submit_many(envelopes, tx=tx))
 
     @property
     def _session(self) -> _Session:

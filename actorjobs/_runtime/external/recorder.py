@@ -117,9 +117,9 @@ class JobRecorder:
             return accepted
 
         if self._middleware:  # The check goes last, so that it sees the envelope as it is stored.
-            accepting = self._pipeline.accept(envelope, middleware=[*self._middleware, store])
+            accepting = self._pipeline.process(envelope, middleware=[*self._middleware, store])
         else:
-            accepting = store(envelope, self._pipeline.accept)
+            accepting = store(envelope, self._pipeline.process)
         try:
             async with asyncio.timeout(RECORD_TIMEOUT):
                 await guard_cancellation(accepting)

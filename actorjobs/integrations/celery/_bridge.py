@@ -91,16 +91,16 @@ async def _accept_message(runtime: Runtime, message: Message, *, accept: Collect
     headers = {name.lower(): value for name, value in message.headers.items() if isinstance(value, str)}
     delivery = message.delivery_info
     with within_trace_of(headers):
-        accepted = await _accept(runtime, *plan_message(runtime, message, accept))
+        accepted = await _submit(runtime, *plan_message(runtime, message, accept))
         if accepted.existing and not delivery.get("redelivered"):
             # Either the store's first response was lost, or the application sent an
             # identical message.
             metadata: Any = (await runtime.runs.get(accepted.run_id)).meta.get("celery", {})
             if metadata.get("delivery") != delivery["id"]:
-                await _accept(runtime, *plan_message(runtime, message, accept, suffix=delivery["id"]))
+                await _submit(runtime, *plan_message(runtime, message, accept, suffix=delivery["id"]))
 
 
-async def _accept(runtime: Runtime, plan: MessageRuns, key: str) -> Accepted:
+async def _submit(runtime: Runtime, plan: MessageRuns, key: str) -> Accepted:
     """Create all runs in one transaction and return the result for the first run."""
     # A run with errbacks is placed in its own batch. If that batch fails, it starts the
     # errbacks.
@@ -116,8 +116,8 @@ async def _accept(runtime: Runtime, plan: MessageRuns, key: str) -> Accepted:
             envelopes.append(run)
         if len(envelopes) == 1:
             # This allows a group commit.
-            return await runtime._accept(envelopes[0])  # pyright: ignore[reportPrivateUsage]
-        return (await runtime._accept_many(envelopes))[0]  # pyright: ignore[reportPrivateUsage]
+            return await runtime._submit(envelopes[0])  # pyright: ignore[reportPrivateUsage]
+        return (await runtime._submit_many(envelopes))[0]  # pyright: ignore[reportPrivateUsage]
 
 
 async def requeue_rejected(

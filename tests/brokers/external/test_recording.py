@@ -208,18 +208,18 @@ async def test_store_that_recovers_after_each_try_rejects_nothing(
     broker: Broker, monkeypatch: pytest.MonkeyPatch, fault: str, middleware: list[Any]
 ) -> None:
     tries = 0
-    accept = GroupCommitWriter.accept
+    enqueue = GroupCommitWriter.enqueue_dispatch
 
-    async def accept_eventually(writer: GroupCommitWriter, envelope: aj.Envelope) -> aj.types.Accepted:
+    async def enqueue_eventually(writer: GroupCommitWriter, envelope: aj.Envelope) -> aj.types.Accepted:
         nonlocal tries
         tries += 1
         if tries > recorder.MAX_TRIES:
-            return await accept(writer, envelope)
+            return await enqueue(writer, envelope)
         if fault == "slow":
             await asyncio.Event().wait()
         raise aj.StoreUnavailable("The store is down.")
 
-    monkeypatch.setattr(GroupCommitWriter, "accept", accept_eventually)
+    monkeypatch.setattr(GroupCommitWriter, "enqueue_dispatch", enqueue_eventually)
     monkeypatch.setattr(recorder, "RECORD_TIMEOUT", 0.1)
     monkeypatch.setattr(intake, "RETRY_DELAY", 0)
     async with broker.runtime(dispatch_middleware=middleware) as worker:

@@ -75,7 +75,7 @@ def test_generated_module_works_without_edits(run: Run, tmp_path: Path) -> None:
         "import moved\n"
         "with moved.runtime.client_sync():\n"
         f"    for job, payload in {calls}.items():\n"
-        "        moved.runtime._accept_sync(moved.runtime.envelope(job, payload))\n",
+        "        moved.runtime._submit_sync(moved.runtime.envelope(job, payload))\n",
         encoding="utf-8",
     )
     run("python", "dispatch.py")

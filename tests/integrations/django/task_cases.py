@@ -237,7 +237,7 @@ class Tasks(TransactionTestCase):
         def enqueue_upgraded(**kwargs: object) -> str:
             with patch(synchronize.module_path, task(upgraded)) as declared:
                 envelope = build_scheduled_envelope(declared, kwargs)
-            return runtime._accept_many_sync([envelope], None)[0].run_id
+            return runtime._submit_many_sync([envelope], None)[0].run_id
 
         first = synchronize.enqueue(1)
         assert first.id == enqueue_upgraded(customer_id=1) == enqueue_upgraded(customer_id=1, region="eu")
@@ -293,7 +293,7 @@ class Tasks(TransactionTestCase):
 
     def test_task_can_be_scheduled(self) -> None:
         schedule = aj.Schedule("sums", job=add.using(priority=100), payload={"a": 1, "b": 2}, every=3600)
-        [accepted] = runtime._accept_many_sync(
+        [accepted] = runtime._submit_many_sync(
             [envelope_for_tick(timezone.now(), schedule.name, schedule.timing, schedule.envelope)], None
         )
         result = add.get_result(accepted.run_id)

@@ -84,11 +84,11 @@ class FakeDispatcher:
     def _has_job(self, job: str) -> bool:
         return True
 
-    async def _accept(self, envelope: Envelope, *, tx: Any = None) -> Accepted:
+    async def _submit(self, envelope: Envelope, *, tx: Any = None) -> Accepted:
         self.envelopes.append(envelope)
         return Accepted(run_id="accepted", existing=False)
 
-    def _accept_sync(self, envelope: Envelope, *, tx: Any = None) -> Accepted:
+    def _submit_sync(self, envelope: Envelope, *, tx: Any = None) -> Accepted:
         raise AssertionError("a handler dispatches on the loop")
 
 

@@ -77,11 +77,11 @@ class Recorder:
     def _has_job(self, job: str) -> bool:
         return True
 
-    async def _accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+    async def _submit(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         self.accepted.append((envelope, tx, "async"))
         return Accepted(run_id="run-" + envelope.job, existing=True)
 
-    def _accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
+    def _submit_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         self.accepted.append((envelope, tx, "sync"))
         return Accepted(run_id="run-" + envelope.job, existing=False)
 

@@ -61,7 +61,7 @@ def test_synchronous_code_is_never_told_to_use_async_with() -> None:
     for call in (
         lambda: plain.dispatch_sync(1),
         lambda: runtime.run_sync(runtime.diagnose),
-        lambda: aj.Producer("amqp://localhost")._accept_sync(plain.envelope(1)),
+        lambda: aj.Producer("amqp://localhost")._submit_sync(plain.envelope(1)),
         enter,
     ):
         with pytest.raises((aj.errors.NoRuntime, TypeError), match="client_sync") as raised:
