@@ -9,7 +9,7 @@
 The conditions are checked in memory. When none applies, a group of runs keeps the fast
 path: one call to the dialect, which some databases execute as a single statement.
 `Store` supplies the implementations. It creates the admission policy in `__init__`, and the
-others in `_create_repositories`, which runs on the first access to another repository.
+others on the first access to `attempts`.
 """
 
 from __future__ import annotations
