@@ -18,7 +18,7 @@ from actorjobs._admin.audit import suppress_entries
 from actorjobs._admin.bulk import Plan
 from actorjobs._admin.context import AdminContext
 from actorjobs._admin.filters import authorize_batch, check_string
-from actorjobs._admin.runs import LIST_LIMIT, Runs
+from actorjobs._admin.runs import LIST_LIMIT, MAX_PAGE_SIZE, Runs
 from actorjobs._codec import decode, encode
 from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.group_commit import group_calls
@@ -53,7 +53,7 @@ from actorjobs._store.records import Snoozes
 from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._store.store import Store
 from actorjobs._support.pacing import sleep_until_poll
-from actorjobs._support.validation import Tenant, normalize_name
+from actorjobs._support.validation import Tenant, check_integer
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict, WorkerIncompatible
 
 logger = logging.getLogger("actorjobs.store")
@@ -284,14 +284,21 @@ class Batches:
 
         Args:
             name: Include only batches with this name.
-            limit: The maximum number of batches.
+            limit: The maximum number of batches, from 1 to 1,000.
             cursor: The ID of the last batch on the previous page.
 
         Returns:
             The batches, excluding any that the policy does not allow reading.
+
+        Raises:
+            InvalidOption: `limit` is out of range, or `name` or `cursor` is not a string.
+            StoreUnavailable: The store is unavailable.
         """
+        check_integer(limit, "limit", low=1, high=MAX_PAGE_SIZE)
+        name = check_string(name, "name")
+        cursor = check_string(cursor, "cursor")
         scope = await self._guard.find_scope("batch")
-        batches = await self._store.batches.list(name=normalize_name(name), tenant=scope, limit=limit, cursor=cursor)
+        batches = await self._store.batches.list(name=name, tenant=scope, limit=limit, cursor=cursor)
         return [info for info in batches if await self._guard.may_list("batch", info.tenant)]
 
     async def events(self, batch_id: str) -> AsyncIterator[BatchInfo]:

@@ -103,6 +103,9 @@ class Schedules:
 
         Returns:
             The schedules that the policy allows reading.
+
+        Raises:
+            StoreUnavailable: The store is unavailable.
         """
         schedules = await self._store.schedules.list()
         return [schedule for schedule in schedules if await self._guard.may_read(schedule, "schedule")]

@@ -598,3 +598,9 @@ async def test_a_handler_that_cancels_its_run_causes_no_warning(
         (record.levelname, record.exc_text) for record in caplog.records if "was withdrawn" in record.getMessage()
     ]
     assert records == [("INFO", None)]
+
+
+@pytest.mark.parametrize(("name", "value"), [("limit", -1), ("limit", 1001), ("name", 5), ("cursor", 5)])
+async def test_batch_list_rejects_invalid_arguments(runtime: aj.Runtime, name: str, value: Any) -> None:
+    with pytest.raises(aj.InvalidOption, match=name):
+        await runtime.batches.list(**{name: value})
