@@ -80,6 +80,7 @@ if TYPE_CHECKING:
     from actorjobs._admin.queues import Queues
     from actorjobs._admin.runs import Runs
     from actorjobs._admin.schedules import Schedules
+    from actorjobs._engine.pool import PoolStatistics
     from actorjobs._store.admin.key_rotation import Rotation
 
 T = TypeVar("T")
@@ -274,13 +275,6 @@ class Runtime(DispatchMixin, Dispatcher):
             self._registry.reopen()
 
     # Opening and closing
-
-    if not TYPE_CHECKING:  # Type checkers would accept any misspelled name if they saw `__getattr__`.
-
-        def __getattr__(self, name: str) -> Any:
-            if name == "get_run":
-                raise AttributeError("Runtime has no get_run() method. Call `await runtime.runs.get(run_id)`.")
-            return object.__getattribute__(self, name)  # Raise the original error, which may come from a property.
 
     async def __aenter__(self) -> Self:
         await self.open()
@@ -888,11 +882,17 @@ class Runtime(DispatchMixin, Dispatcher):
             *await diagnose_broker(session.broker, session.store, self._registry.queue_names),
         ]
 
-    def statistics(self) -> dict[str, Any]:
+    def statistics(self) -> dict[str, PoolStatistics]:
         """Report the state of this runtime's actor pools.
+
+        The statistics cover only this process. For the backlog of a queue, use
+        `queues.list()`.
 
         Returns:
             The statistics of each pool, by queue name. Empty for a client.
+
+        Raises:
+            NoRuntime: The runtime is not open.
         """
         worker = self._session.worker
         if worker is None:

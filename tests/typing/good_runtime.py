@@ -10,6 +10,7 @@ from actorjobs._admin.diagnostics.explain import Explanation
 from actorjobs._jobs.dispatch.chain import chain
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._runtime.runtime import Runtime
+from actorjobs.admin import PoolStatistics
 from actorjobs.types import Accepted, Access, BatchInfo, CallNext, DispatchNext, Observation, Run
 
 from .good import (
@@ -106,3 +107,4 @@ async def managing(runtime: Runtime) -> None:
     assert_type(await runtime.runs.retry_many(everything=True, on_progress=print), BulkResult)
     assert_type(await runtime.runs.reschedule_many(payload={"customer_id": "7"}, rate=5), BulkResult)
     assert_type(await runtime.runs.explain("id"), Explanation)
+    assert_type(runtime.statistics(), dict[str, PoolStatistics])

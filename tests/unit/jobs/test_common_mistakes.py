@@ -174,13 +174,6 @@ def test_header_name_as_the_resolver() -> None:
         TenantMiddleware(Starlette(), header)
 
 
-def test_get_run_points_to_runs_get() -> None:
-    runtime: Any = aj.Runtime()
-    with pytest.raises(AttributeError, match=r"runtime\.runs\.get\(run_id\)"):
-        runtime.get_run("id")
-    assert not hasattr(runtime, "unknown")
-
-
 @pytest.mark.parametrize(
     ("declared", "other_user", "warnings"),
     [
