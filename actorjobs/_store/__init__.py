@@ -17,6 +17,8 @@ Every operation follows these rules:
   type. Untyped `Values` are only for parameters, for conversion to model objects, and for
   the statements that insert, claim, and settle runs. The shared types for runs are in
   `sql/run_types.py`.
+- A function that runs in `write_text`, `write_statement`, or a `FastPath` may receive a
+  stand-in for the connection. Annotate it with a protocol from `schema/connections.py`.
 - Lock runs by ID, with `lock_rows`. To lock the holder of a key, use `fetch_holders`
   (`versions/keys.py`), which first finds its ID. On MariaDB and MySQL, a lock taken
   through the key's index deadlocks with claims and settlements.

@@ -23,6 +23,7 @@ from actorjobs._jobs.handler.transactions import track_connection
 from actorjobs._model.transaction import SYNC_DRIVER, Driver, Transaction, get_driver
 from actorjobs._store.commit_hooks import listen_to_sessions
 from actorjobs._store.context import Repository, StoreContext
+from actorjobs._store.schema.connections import TextConnection
 from actorjobs._store.sql.database import Atomic, aborted_error, unavailable_error, value_rejected
 from actorjobs._store.sql.dialect import Identity, UnverifiedSchema
 from actorjobs._store.sql.migrate import read_identity
@@ -32,7 +33,7 @@ from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 T = TypeVar("T")
 
-FastPath: TypeAlias = Callable[[Connection, object], T | None]
+FastPath: TypeAlias = Callable[[TextConnection, object], T | None]
 """A single statement that does the work of a longer operation, or else returns `None`.
 
 It receives the schema that was last verified for the connection's engine, or an
@@ -179,12 +180,13 @@ class UserTransactions:
     ) -> T:
         """Run `work` in a savepoint on a raw connection, unless `fast_path` succeeds."""
         borrow = self._context.backend.borrow
-        if borrow is None:
+        borrow_text = self._context.backend.borrow_text
+        if borrow is None or borrow_text is None:
             raise InvalidOption(self._describe_mismatch("a PostgreSQL server"))
         if fast_path is not None and self.identity is not None:
             try:
-                with suppress_instrumentation(), borrow(tx, driver, only_text=True) as connection:
-                    result = fast_path(connection, UnverifiedSchema(self.identity))
+                with suppress_instrumentation(), borrow_text(tx, driver) as stand_in:
+                    result = fast_path(stand_in, UnverifiedSchema(self.identity))
                 if result is not None:
                     return result
             except DBAPIError as error:
@@ -192,7 +194,7 @@ class UserTransactions:
                     raise
         with (
             suppress_instrumentation(),
-            borrow(tx, driver, only_text=False) as connection,
+            borrow(tx, driver) as connection,
             self._context.dialect.in_user_transaction(connection),
         ):
             self._check_identity(read_identity(connection))

@@ -8,11 +8,13 @@ from typing import Any
 
 import asyncpg
 import pytest
-from sqlalchemy import Connection, NullPool, text
+from sqlalchemy import NullPool, text
 from sqlalchemy.engine import make_url
 
 from actorjobs._jobs.options.unique import Unique
+from actorjobs._store.schema.connections import TextConnection
 from actorjobs._store.sql import pooled
+from actorjobs._store.sql.database import WriteKind
 from actorjobs._store.store import Store
 from actorjobs.errors import StoreUnavailable
 from tests.store.conformance.features.uniqueness import unique
@@ -39,11 +41,10 @@ async def store_levels(store: Store, query: str) -> set[str]:
     """Return the isolation levels of every kind of transaction that the store uses."""
     database = store._database  # pyright: ignore[reportPrivateUsage]
 
-    def level(connection: Connection) -> str:
+    def level(connection: TextConnection) -> str:
         return str(next(iter(connection.execute(text(query))))[-1])
 
-    kinds = (None, "text", "one statement", "one write")
-    return {await database.read(level), *[await database.write(level, only=only) for only in kinds]}
+    return {await database.read(level), *[await database._run_write(level, kind) for kind in WriteKind]}  # pyright: ignore[reportPrivateUsage]
 
 
 async def application_level(store: Store) -> object:

@@ -256,8 +256,8 @@ async def test_undelivered_notifications_are_detected(store: Store, monkeypatch:
 async def test_text_transaction_rejects_other_statements(store: Store) -> None:
     """They would need a second connection, outside the transaction."""
     with pytest.raises(TypeError, match="got Select"):
-        await store._database.write(lambda connection: connection.execute(runs.select()), only="text")
-    assert await store._database.write(partial(load_overrides, namespace="default"), only="text") == {}
+        await store._database.write_text(lambda connection: connection.execute(runs.select()))
+    assert await store._database.write_text(partial(load_overrides, namespace="default")) == {}
 
 
 # --- Other transactions ----------------------------------------------------------------------------------------------

@@ -8,7 +8,6 @@ import uuid
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from itertools import product
 from random import Random
 from typing import Any
@@ -174,7 +173,7 @@ async def test_only_data_errors_raise_value_rejected(store: Store, any_url: str)
         errors = MYSQL_ERRORS
         template = "SIGNAL SQLSTATE '45000' SET MYSQL_ERRNO = {}, MESSAGE_TEXT = 'no'"
     for code, kind in errors.items():
-        for perform in (database.write, partial(database.write, only="one statement"), database.read):
+        for perform in (database.write, database.write_statement, database.read):
             with pytest.raises(kind) as raised:
                 await perform(lambda connection, code=code: connection.execute(text(template.format(code))))
             assert type(raised.value) is kind, code

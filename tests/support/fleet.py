@@ -180,7 +180,9 @@ class Fleet:
         await host.runtime.open()
         self._stack.push_async_callback(host.close)
         database = host.runtime.store._database
-        vars(database).update(read=partial(host.transact, database.read), write=partial(host.transact, database.write))
+        vars(database).update(
+            read=partial(host.transact, database.read), _run_write=partial(host.transact, database._run_write)
+        )
         self.hosts.append(host)
         if any(other.clock.is_frozen for other in self.hosts):
             self.watch(host)

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.long
 
 HERE = Path(__file__).parent
 ROOT = Path(actorjobs.__file__).parents[1]
-FIXTURES = ("good", "bad", "good_runtime", "bad_runtime", "bad_rows")
+FIXTURES = ("good", "bad", "good_runtime", "bad_runtime", "bad_rows", "bad_connections")
 FILES = (*FIXTURES, "fan_in")
 SUPPRESSION = re.compile(r"\s+# (?:type|pyright): ignore\[[^]]*\]")
 ERROR_MARKER = re.compile(r"# E$")

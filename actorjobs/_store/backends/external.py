@@ -27,7 +27,7 @@ from actorjobs._store.sql.database import (
     Database,
     OnError,
     OnNotification,
-    TransactionHint,
+    WriteKind,
     aborted_error,
     unavailable_error,
     value_rejected,
@@ -170,9 +170,7 @@ class ExternalDatabase(Database):
                 self._guard_commit(self._backend.is_aborted)
             raise
 
-    async def write(
-        self, work: Callable[[Connection], T], *, only: TransactionHint | None = None, throttled: bool = False
-    ) -> T:
+    async def _run_write(self, work: Callable[[Connection], T], kind: WriteKind, *, throttled: bool = False) -> T:
         def work_with_settings(connection: Connection) -> T:
             if self._dialect is None:
                 return work(connection)

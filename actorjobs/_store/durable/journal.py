@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from functools import partial
 from itertools import compress
 from operator import itemgetter
 from typing import Any, NamedTuple, cast
@@ -56,6 +55,7 @@ from actorjobs._store.schema.bulk import (
     update_runs,
 )
 from actorjobs._store.schema.columns import Values, among
+from actorjobs._store.schema.connections import TextConnection
 from actorjobs._store.schema.tables import (
     HAS_STEPS_SQL,
     KEEPS_RESULT,
@@ -296,10 +296,10 @@ class JournalStore(TransactionalRepository):
             ]
 
         if not (canceled_waits or has_cancellations):
-            return await self._context.database.write(partial(self._save, items=items), only="one statement")
+            return await self._context.database.write_statement(lambda connection: self._save(connection, items))
         return await self._context.database.write(work)
 
-    def _save(self, connection: Connection, items: Sequence[tuple[Fence, Entry]]) -> list[bool]:
+    def _save(self, connection: TextConnection, items: Sequence[tuple[Fence, Entry]]) -> list[bool]:
         # One statement cannot write a row twice, so a later version of an entry replaces an earlier one.
         latest = {(fence.run_id, entry.name): (fence, entry) for fence, entry in sorted(items, key=_version)}
         rows = [self._entry_to_row(fence, entry, owner=fence.owner) for fence, entry in latest.values()]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, TypeAlias, overload
@@ -18,12 +18,13 @@ from actorjobs._store.context import StoreContext, fence_conditions, quarantine
 from actorjobs._store.engine.extensions import Claimer, SettleHook
 from actorjobs._store.engine.fresh_reads import read_claimed
 from actorjobs._store.schema.columns import Values, among
+from actorjobs._store.schema.connections import LookupConnection, TextConnection
 from actorjobs._store.schema.tables import RUNNING_SQL, as_indexed, attempts, runs, workers
 from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.attempt_rows import CLAIM_COLUMNS, ProgressRow
 from actorjobs._store.sql.claim_by_id import ClaimById
 from actorjobs._store.sql.corruption import sanitize_row
-from actorjobs._store.sql.database import RestartTransaction, RowLocked
+from actorjobs._store.sql.database import RestartTransaction, RowLocked, WriteKind
 from actorjobs._store.sql.run_types import RunId, RunStatus
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs.errors import StoreUnavailable
@@ -37,6 +38,8 @@ MAX_INDIVIDUAL_CLAIMS = 1000
 No claim is larger than this.
 """
 
+_NewStates: TypeAlias = dict[tuple[str, int, str], RunState | None]
+"""The results of `Dialect.settle`, by run ID, attempt number, and owner."""
 _OutcomeKey: TypeAlias = tuple[str, int, str | None, str]
 """The run ID, number, worker, and outcome of an attempt."""
 
@@ -113,13 +116,15 @@ class Attempts:
         can_combine = len({request.queue for request in requests if not request.poison_candidates}) == len(requests)
         groups = [requests] if can_combine else [[request] for request in requests]
 
-        def work(connection: Connection) -> list[ClaimResult]:
+        def work(connection: TextConnection) -> list[ClaimResult]:
             results: list[ClaimResult] = []
             for group in groups:
                 results += context.dialect.claim_due(connection, context.namespace, group, owner)
             return results
 
-        return await context.database.write(work, only="one statement" if len(groups) == 1 else "polling")
+        if len(groups) == 1:
+            return await context.database.write_statement(work)
+        return await context.database.write(work, kind=WriteKind.POLLING)
 
     def _quarantine_unclaimable(self, requests: Sequence[ClaimRequest], owner: str, connection: Connection) -> int:
         """Quarantine the due runs that make a claim fail, and return their number.
@@ -184,11 +189,15 @@ class Attempts:
         database = self._context.database
         hooked = [(hook, selected) for hook in self._hooks if (selected := hook.select(settlements))]
 
-        def work(connection: Connection) -> Sequence[RunState | RowLocked | None]:
-            return self._write_settlements(connection, settlements, hooked, skip_locked)
+        def work(connection: LookupConnection) -> Sequence[RunState | RowLocked | None]:
+            return self._write_settlements(connection, settlements, skip_locked)
+
+        def work_with_hooks(connection: Connection) -> Sequence[RunState | RowLocked | None]:
+            apply_hooks = partial(_apply_hooks, connection, hooked, skip_locked)
+            return self._write_settlements(connection, settlements, skip_locked, apply_hooks)
 
         try:
-            results = await database.write(work, only=None if hooked else "one statement")
+            results = await (database.write(work_with_hooks) if hooked else database.write_statement(work))
         except RestartTransaction:
             return await self.settle(settlements, skip_locked=skip_locked)
         for settlement in settlements:
@@ -198,10 +207,10 @@ class Attempts:
 
     def _write_settlements(
         self,
-        connection: Connection,
+        connection: LookupConnection,
         settlements: Sequence[Settlement],
-        hooked: Sequence[tuple[SettleHook, Sequence[Settlement]]],
         skip_locked: bool,
+        apply_hooks: Callable[[_NewStates], None] | None = None,
     ) -> Sequence[RunState | RowLocked | None]:
         keys = [
             (settlement.claim.run_id, settlement.claim.attempt, settlement.claim.owner) for settlement in settlements
@@ -210,20 +219,8 @@ class Attempts:
         first = dict(zip(reversed(keys), reversed(settlements), strict=True))
         settled = self._context.dialect.settle(connection, list(first.values()), skip_locked=skip_locked)
         states = dict(zip(first, settled, strict=True))
-        written_ids: set[str] | None = None  # Set only if some runs may have been skipped.
-        if skip_locked and None in settled:
-            written_ids = {run_id for (run_id, _, _), state in states.items() if state is not None}
-        for hook, selected in hooked:
-            if written_ids is not None:
-                selected = [settlement for settlement in selected if settlement.claim.run_id in written_ids]
-            if not selected:
-                continue
-            queued_ids = hook.apply(connection, selected)
-            if not queued_ids:
-                continue
-            for run_id, attempt, owner in first:
-                if run_id in queued_ids:
-                    states[run_id, attempt, owner] = RunState.QUEUED
+        if apply_hooks is not None:
+            apply_hooks(states)
         results = [
             states[key] if settlement is first[key] else None for key, settlement in zip(keys, settlements, strict=True)
         ]
@@ -237,7 +234,7 @@ class Attempts:
             for settlement, state in zip(settlements, results, strict=True)
         ]
 
-    def _find_locked(self, connection: Connection, unwritten: Sequence[Fence]) -> dict[Fence, RowLocked]:
+    def _find_locked(self, connection: LookupConnection, unwritten: Sequence[Fence]) -> dict[Fence, RowLocked]:
         """Find the attempts whose writes were skipped because the row was locked.
 
         If an attempt still owns its run but was not written, a lock is the only
@@ -276,7 +273,7 @@ class Attempts:
             )
             rows.setdefault(fence, empty)[column] = self._context.cipher.encrypt(fence.job, fence.run_id, text)
 
-        def work(connection: Connection) -> list[bool | RowLocked]:
+        def work(connection: LookupConnection) -> list[bool | RowLocked]:
             saved = self._context.dialect.save_progress_updates(connection, list(rows.values()))
             unwritten = [fence for fence in rows if (fence.run_id, fence.attempt, fence.owner) not in saved]
             skipped = self._find_locked(connection, unwritten) if unwritten else {}
@@ -284,7 +281,7 @@ class Attempts:
                 skipped.get(fence) or (fence.run_id, fence.attempt, fence.owner) in saved for fence, _, _ in updates
             ]
 
-        return await self._context.database.write(work, only="one statement")
+        return await self._context.database.write_statement(work)
 
     async def record_start(self, claim: Claim) -> bool:
         """Record that the handler is starting. Return `False` if the claim is stale."""
@@ -357,6 +354,29 @@ class Attempts:
         return [claim for claim in map(_sanitize_claim, rows) if claim.run_id not in ownerless_ids]
 
 
+def _apply_hooks(
+    connection: Connection,
+    hooked: Sequence[tuple[SettleHook, Sequence[Settlement]]],
+    skip_locked: bool,
+    states: _NewStates,
+) -> None:
+    """Apply each hook to its settlements, and update `states` for the runs that it queues."""
+    written_ids: set[str] | None = None  # Set only if some runs may have been skipped.
+    if skip_locked and None in states.values():
+        written_ids = {run_id for (run_id, _, _), state in states.items() if state is not None}
+    for hook, selected in hooked:
+        if written_ids is not None:
+            selected = [settlement for settlement in selected if settlement.claim.run_id in written_ids]
+        if not selected:
+            continue
+        queued_ids = hook.apply(connection, selected)
+        if not queued_ids:
+            continue
+        for run_id, attempt, owner in states:
+            if run_id in queued_ids:
+                states[run_id, attempt, owner] = RunState.QUEUED
+
+
 def _sanitize_claim(row: Values) -> Claim:
     row, _ = sanitize_row(runs, row)
     values: dict[str, Any] = {field: row[column] for field, column in CLAIM_COLUMNS.items()}
@@ -364,7 +384,7 @@ def _sanitize_claim(row: Values) -> Claim:
     return Claim(**values)
 
 
-def _find_recorded(connection: Connection, rejected: Sequence[Settlement]) -> dict[_OutcomeKey, RunState]:
+def _find_recorded(connection: LookupConnection, rejected: Sequence[Settlement]) -> dict[_OutcomeKey, RunState]:
     """Look up recorded outcomes for settlements with a stale fencing token.
 
     A settlement is already recorded if its commit succeeded but the response was lost.

@@ -17,6 +17,7 @@ from actorjobs._store.schema.columns import MICROSECOND, Values
 from actorjobs._store.schema.tables import FRESH_SECONDS, RESPONSIVE_SQL, SAME_SCHEDULES_SQL, workers
 from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.corruption import sanitize_row
+from actorjobs._store.sql.database import WriteKind
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 from actorjobs._store.sql.worker_rows import metadata_to_row, parse_worker_metadata
 
@@ -126,7 +127,7 @@ class Workers(Repository):
         status = {"loop_lag": loop_lag, "is_draining": is_draining}
         await self._context.database.close_idle()
         return await self._context.database.write(
-            lambda connection: self._send_heartbeat(connection, owner, status), only="one write"
+            lambda connection: self._send_heartbeat(connection, owner, status), kind=WriteKind.ONE_WRITE
         )
 
     def _send_heartbeat(self, connection: Connection, owner: str, status: Mapping[str, object]) -> int | None:

@@ -66,7 +66,7 @@ from actorjobs._store.schema.bulk import delete_among, lock_rows, update_runs
 from actorjobs._store.schema.columns import Values, among, read_id, unindexed
 from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, OrderRank, batches, dependencies, runs
 from actorjobs._store.schema.typed_row import TypedRow
-from actorjobs._store.sql.database import LockTimeout
+from actorjobs._store.sql.database import LockTimeout, WriteKind
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps
 from actorjobs._store.sql.run_rows import row_to_summary
 from actorjobs._store.sql.run_types import KeyedRun, RunId, RunRow, SummaryRow
@@ -194,16 +194,14 @@ class DependencyStore(Repository):
         """
         batch_ids = list(filter(is_run_id, batch_ids))  # A corrupt run can have any text as its batch ID.
         # If the table is small, reading all of it is faster than looking up every finished run.
-        first = await self._context.database.write(
-            lambda connection: list(connection.execute(_FIRST_ROWS)), only="one statement"
-        )
+        first = await self._context.database.write_statement(lambda connection: list(connection.execute(_FIRST_ROWS)))
         awaited = _filter_referenced(ended, [run_id for kind, run_id in first if kind == "wait"])
         depended_on = _filter_referenced(ended, [run_id for kind, run_id in first if kind == "dependency"])
         resumed: Sequence[NextAttempt] = ()
         check_again: Collection[str] = ()
         if awaited:
             signal = partial(signal_waits, self._context, ended=awaited)
-            resumed, check_again = await self._context.database.write(signal, only="polling")
+            resumed, check_again = await self._context.database.write(signal, kind=WriteKind.POLLING)
 
         def find(connection: Connection) -> Candidates:
             run_ids, dependent_batches = find_affected(connection, depended_on)
@@ -215,14 +213,14 @@ class DependencyStore(Repository):
     async def sweep(self) -> UnblockResult:
         """Advance all runs and batches that a call to `unblock` has missed."""
         parameters = {"namespace": self._context.namespace}
-        pending = await self._context.database.write(
-            lambda connection: {kind for (kind,) in connection.execute(_ANY_PENDING, parameters)}, only="one statement"
+        pending = await self._context.database.write_statement(
+            lambda connection: {kind for (kind,) in connection.execute(_ANY_PENDING, parameters)}
         )
         if not pending:
             return UnblockResult()
         woken = UnblockResult()
         if "wait" in pending:
-            woken = await self._context.database.write(self._wake_missed, only="polling")
+            woken = await self._context.database.write(self._wake_missed, kind=WriteKind.POLLING)
         result = await self._advance(self._find_missed)
         return replace(result, due=(*result.due, *woken.due), has_more=result.has_more or woken.has_more)
 

@@ -12,13 +12,12 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Final
 
-from sqlalchemy import Connection
-
 from actorjobs._jobs.limits.partition_key import PartitionKey
 from actorjobs._jobs.options.chunks import Chunk
 from actorjobs._model.claims import Claim
 from actorjobs._store.limits.placement import set_partition_keys
 from actorjobs._store.schema.columns import Values
+from actorjobs._store.schema.connections import TextConnection
 from actorjobs._store.sql.dialect import Dialect
 from actorjobs._store.sql.limits import ChunkRow
 
@@ -31,7 +30,7 @@ MAX_CHUNKS: Final = 100
 class ChunkClaimer:
     """The chunk operations of one claim transaction."""
 
-    def __init__(self, dialect: Dialect, connection: Connection, where: Values, now: datetime) -> None:
+    def __init__(self, dialect: Dialect, connection: TextConnection, where: Values, now: datetime) -> None:
         self._dialect = dialect
         self._sql = dialect.partition_sql
         self._connection = connection

@@ -28,6 +28,7 @@ from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.schema.bulk import fetch_among
 from actorjobs._store.schema.columns import to_micros
+from actorjobs._store.schema.connections import TextConnection
 from actorjobs._store.schema.tables import limit_keys
 from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.database import RestartTransaction
@@ -69,7 +70,7 @@ class KeyLocks:
         self._contended: set[str] = set()
         """Keys whose lock timed out, and that this process has not locked since."""
 
-    def lock(self, connection: Connection, keys: Iterable[str]) -> LockedKeys | MissingKeys:
+    def lock(self, connection: TextConnection, keys: Iterable[str]) -> LockedKeys | MissingKeys:
         """Lock the keys that have a limit and load their state.
 
         A key that is skipped because it is locked elsewhere has no capacity.
@@ -97,7 +98,7 @@ class KeyLocks:
         limiters = {key: Limiter.load(rule, states[key], running[key], to_micros(now)) for key, rule in rules.items()}
         return LockedKeys(limiters, now)
 
-    def count_running(self, connection: Connection) -> tuple[Counter[str], datetime]:
+    def count_running(self, connection: TextConnection) -> tuple[Counter[str], datetime]:
         """Return the number of running runs per limit key, and the current time."""
         by_partition, now = self._sql.count_running(connection, self._context.namespace)
         running: Counter[str] = Counter()
@@ -121,7 +122,7 @@ class KeyLocks:
     def is_contended(self, key: str) -> bool:
         return key in self._contended
 
-    def save(self, connection: Connection, locked: LockedKeys) -> None:
+    def save(self, connection: TextConnection, locked: LockedKeys) -> None:
         """Write the states that have changed.
 
         If locks may be local to a node, every key that started a run is written, so that

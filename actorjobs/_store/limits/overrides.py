@@ -26,6 +26,7 @@ from actorjobs._store.limits.ordering import Head, find_heads
 from actorjobs._store.limits.positions import OrderStatus, is_holding, is_overtaken
 from actorjobs._store.reports import LimitSetting, LimitUsage
 from actorjobs._store.schema.columns import Values, from_micros
+from actorjobs._store.schema.connections import TextConnection
 from actorjobs._store.schema.tables import (
     HAS_POSITION_SQL,
     RUNNING_SQL,
@@ -204,11 +205,11 @@ def _close_breakers(connection: Connection, context: StoreContext, key: str) -> 
 _SETTINGS = text("SELECT name, rule, reason FROM actorjobs_limit_settings WHERE namespace = :ns ORDER BY name")
 
 
-def load_overrides(connection: Connection, namespace: str) -> dict[str, Rule]:
+def load_overrides(connection: TextConnection, namespace: str) -> dict[str, Rule]:
     return {setting.key: setting.rule for setting in load_settings(connection, namespace)}
 
 
-def load_settings(connection: Connection, namespace: str) -> list[LimitSetting]:
+def load_settings(connection: TextConnection, namespace: str) -> list[LimitSetting]:
     rows = connection.execute(_SETTINGS, {"ns": namespace})
     return [row_to_setting({"name": name, "rule": rule, "reason": reason}) for name, rule, reason in rows]
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from sqlalchemy import Connection
-
 from actorjobs._jobs.limits.partition_key import PartitionKey, Placement, has_order_value
 from actorjobs._model.run import Envelope
 from actorjobs._store.context import StoreContext
+from actorjobs._store.schema.connections import TextConnection
 from actorjobs._store.schema.tables import OrderRank
 from actorjobs._store.sql.corruption import read_json_column
 from actorjobs._store.sql.dialect import Dialect, NewKeys
@@ -45,7 +44,7 @@ def compute_placement(context: StoreContext, queue: str, run: StoredRun) -> Plac
         return context.partitions.place(envelope, strict=False)
 
 
-def set_partition_keys(dialect: Dialect, connection: Connection, partition_keys: Mapping[str, str]) -> None:
+def set_partition_keys(dialect: Dialect, connection: TextConnection, partition_keys: Mapping[str, str]) -> None:
     """Move locked runs into partitions, given by run ID."""
     unordered: dict[str, NewKeys] = {}
     ordered: dict[str, NewKeys] = {}
@@ -66,7 +65,7 @@ def set_partition_keys(dialect: Dialect, connection: Connection, partition_keys:
         dialect.set_keys(connection, SET_ORDER_KEY_SQL, without_value, "order_key IS NULL")
 
 
-def set_costs(dialect: Dialect, connection: Connection, costs: Mapping[str, str]) -> None:
+def set_costs(dialect: Dialect, connection: TextConnection, costs: Mapping[str, str]) -> None:
     """Update the `costs` column of locked runs, given by run ID."""
     if costs:
         values = {run_id: NewKeys(costs=text) for run_id, text in costs.items()}

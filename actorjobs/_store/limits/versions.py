@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from sqlalchemy import Connection
-
 from actorjobs._store.context import StoreContext
 from actorjobs._store.records import WorkerMetadata
+from actorjobs._store.schema.connections import TextConnection
 from actorjobs._store.sql.syntax import statement
 from actorjobs._store.sql.worker_rows import parse_worker_metadata
 
@@ -44,7 +43,7 @@ ORDER BY started_at, id""",
         """
 
     def superseded(
-        self, connection: Connection, owner: str, queue: str, jobs: Collection[str]
+        self, connection: TextConnection, owner: str, queue: str, jobs: Collection[str]
     ) -> dict[str, WorkerMetadata]:
         """Return the jobs whose limits have a newer definition than worker `owner` has.
 
@@ -64,7 +63,7 @@ ORDER BY started_at, id""",
                 newer[job] = first_workers[newest]
         return newer
 
-    def _read_workers(self, connection: Connection) -> dict[str, WorkerMetadata]:
+    def _read_workers(self, connection: TextConnection) -> dict[str, WorkerMetadata]:
         """Return the active workers, oldest first."""
         where = {"ns": self._context.namespace}
         active: list[str] = [worker_id for (worker_id,) in connection.execute(self._select_active, where)]

@@ -6,14 +6,17 @@ Use these functions instead of `executemany`, which MySQL's drivers send row by 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Column, ColumnElement, Connection, Insert, Table, update
+from sqlalchemy import Column, ColumnElement, Connection, Insert, Select, Table, update
 
 from actorjobs._store.schema.columns import ADAPTERS, Values, among, force_index
+from actorjobs._store.schema.connections import LookupConnection
 from actorjobs._store.schema.tables import runs
 from actorjobs._support.sequences import batched
+
+T = TypeVar("T")
 
 MAX_LIST_SIZE = 5000
 """The maximum number of values in a list, because SQLite limits the number of parameters."""
@@ -22,16 +25,16 @@ Change: TypeAlias = tuple[Values, Values]
 """The values that identify some rows, and their new values. The first column must start an index."""
 
 
-def cache_per_query(derive: Callable[..., Any]) -> Callable[..., Any]:
+def cache_per_query(derive: Callable[..., T]) -> Callable[..., T]:
     """Cache the statements that a function derives from a query, for as long as that query exists.
 
     Building a statement and its cache key is expensive, so frequent callers should reuse
     their queries. The function's other arguments must be constants, and it must return a
     new statement.
     """
-    caches = WeakKeyDictionary[Any, dict[object, Any]]()
+    caches = WeakKeyDictionary[Any, dict[object, T]]()
 
-    def get_statement(query: Any, *arguments: object) -> Any:
+    def get_statement(query: Any, *arguments: object) -> T:
         statements = caches.setdefault(query, {})
         if arguments not in statements:
             statements[arguments] = derive(query, *arguments)
@@ -40,7 +43,9 @@ def cache_per_query(derive: Callable[..., Any]) -> Callable[..., Any]:
     return get_statement
 
 
-def fetch_among(connection: Connection, query: Any, column: ColumnElement[Any], values: Iterable[str]) -> list[Values]:
+def fetch_among(
+    connection: LookupConnection, query: Any, column: ColumnElement[Any], values: Iterable[str]
+) -> list[Values]:
     """Return the rows of a query whose `column` has one of these values."""
     pages = batched(sorted(set(values)), MAX_LIST_SIZE)
     return [row for page in pages for row in connection.execute(_restrict(query, column), {"ids": page}).mappings()]
@@ -52,11 +57,11 @@ def fetch_ids(connection: Connection, query: Any, column: ColumnElement[Any], va
 
 
 @cache_per_query
-def _restrict(query: Any, column: ColumnElement[Any]) -> Any:
+def _restrict(query: Select[Any], column: ColumnElement[Any]) -> Select[Any]:
     return query.where(among(column))
 
 
-def lock_rows(connection: Connection, query: Any, ids: Iterable[str], *, shared: bool = False) -> list[Values]:
+def lock_rows(connection: LookupConnection, query: Any, ids: Iterable[str], *, shared: bool = False) -> list[Values]:
     """Lock and return the rows of a query that have these IDs, in ID order.
 
     Claims and settlements lock a row before its index entries. On MySQL, a lock taken

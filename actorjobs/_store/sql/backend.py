@@ -9,7 +9,9 @@ from typing import Any, Protocol
 
 from sqlalchemy.engine import URL, Connection, make_url
 
+from actorjobs._model.transaction import Driver
 from actorjobs._store.schema.columns import SchemaAdapter
+from actorjobs._store.schema.connections import TextConnection
 from actorjobs._store.sql.credentials import CredentialSource
 from actorjobs._store.sql.database import Database, redact_url
 from actorjobs._store.sql.diagnostics import FileInfo, ServerInfo
@@ -90,11 +92,10 @@ class Backend:
 
     It receives the driver connection, the topic and the number of due runs.
     """
-    borrow: Callable[..., AbstractContextManager[Connection]] | None = None
-    """A function that wraps a raw driver connection that was passed as `tx=`.
-
-    It receives the connection, its `Driver`, and whether the block executes `only_text`.
-    """
+    borrow: Callable[[Any, Driver], AbstractContextManager[Connection]] | None = None
+    """A function that wraps a raw driver connection that was passed as `tx=`."""
+    borrow_text: Callable[[Any, Driver], AbstractContextManager[TextConnection]] | None = None
+    """A faster `borrow` for a block that executes only text queries."""
 
     busy_connections: Callable[[URL], int] = lambda _url: 0
     """A function that returns the number of connections that a busy worker holds."""

@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import datetime
 
-from sqlalchemy import Connection
-
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import WAITING
-from actorjobs._store.schema.columns import read_id
+from actorjobs._store.schema.connections import TextConnection
 from actorjobs._store.schema.tables import STARTED_DIGEST, WAITING_SQL
 from actorjobs._store.sql.attempt_rows import CLAIMED_SQL, row_to_claim, waiting_row_to_claim
 from actorjobs._store.sql.syntax import SqlSyntax, statement
@@ -32,7 +30,7 @@ class ClaimById:
             f"\n{start} WHERE id = ANY (ARRAY(SELECT id {locked_runs})) AND {WAITING_SQL} RETURNING {CLAIMED_SQL}",
         )
 
-    def claim(self, connection: Connection, run_ids: Sequence[str], owner: str, now: datetime) -> list[Claim]:
+    def claim(self, connection: TextConnection, run_ids: Sequence[str], owner: str, now: datetime) -> list[Claim]:
         """Claim the runs that are still waiting and are not locked elsewhere."""
         if not run_ids:
             return []
@@ -40,6 +38,7 @@ class ClaimById:
         if self._syntax.has_returning:
             return [row_to_claim(row) for row in connection.execute(self._select_and_start, values)]
         rows = [row for row in connection.execute(self._select, {"ids": values["ids"]}) if row[-1] in WAITING]
-        if rows:
-            connection.execute(self._start, values | {"ids": self._syntax.pack_ids([read_id(row.id) for row in rows])})
-        return [waiting_row_to_claim(row, owner, now, self._syntax.to_datetime) for row in rows]
+        claims = [waiting_row_to_claim(row, owner, now, self._syntax.to_datetime) for row in rows]
+        if claims:
+            connection.execute(self._start, values | {"ids": self._syntax.pack_ids([claim.run_id for claim in claims])})
+        return claims

@@ -2,7 +2,8 @@
 
 A transaction is a plain function of a synchronous SQLAlchemy `Connection`, so the same
 code works on every database. Database servers run it on a pooled connection. SQLite
-runs it in the thread that owns the file's write connection.
+runs it in the thread that owns the file's write connection. The most frequent transactions
+take a narrower type from `schema/connections.py` instead.
 """
 
 from __future__ import annotations
@@ -10,16 +11,18 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
+from enum import Enum, auto
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
 from urllib.parse import unquote
 
-from sqlalchemy import Connection, TextClause
+from sqlalchemy import Connection
 from sqlalchemy.engine import URL
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 
+from actorjobs._store.schema.connections import LookupConnection, TextConnection
 from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs._tasks import Background
 from actorjobs.errors import StorePermissionDenied, StoreUnavailable, TransactionRolledBack, ValueRejected
@@ -42,49 +45,37 @@ by spaces. `None` means that anything may have changed.
 Atomic: TypeAlias = Callable[[], AbstractContextManager[Any]]
 """A function that opens a transaction, or a savepoint if a transaction is already open."""
 
-TransactionHint: TypeAlias = Literal["text", "one statement", "one write", "polling", "migration"]
-"""A promise about a transaction's contents, which lets some databases run it faster.
-
-- `"text"`: only `text()` statements.
-- `"one statement"`: a single `text()` statement. If it skips rows, *lookups* of those rows
-  may follow, which must be SQLAlchemy expressions.
-- `"one write"`: one write, plus any number of reads that take no locks.
-- `"polling"`: a search for work, which usually changes nothing.
-- `"migration"`: may build indexes, so it is exempt from any timeout on whole transactions.
-
-With the first two, the connection may be a stand-in that skips SQLAlchemy. It supports only
-`execute` and `fetch_many`, and the result of a `text()` statement is a plain list of rows.
-
-Only a lookup or a transaction without a hint may report that an earlier write has
-succeeded, because only these wait for a synchronous standby when they change nothing.
-"""
-
 TIMEOUT_SECONDS = 10.0
+
+
+class WriteKind(Enum):
+    """A promise about a transaction's contents, which lets some databases run it faster.
+
+    Only a `GENERAL` transaction or the lookup of a `STATEMENT` may report that an earlier
+    write has succeeded, because only these wait for a synchronous standby when they change
+    nothing.
+    """
+
+    GENERAL = auto()
+    """Any statements."""
+    ONE_WRITE = auto()
+    """One write, plus any number of reads that take no locks."""
+    POLLING = auto()
+    """A search for work, which usually changes nothing."""
+    MIGRATION = auto()
+    """A migration, which may build indexes and so has no timeout on the whole transaction."""
+    TEXT = auto()
+    """See `Database.write_text`."""
+    STATEMENT = auto()
+    """See `Database.write_statement`."""
+
+
+SqlAlchemyKind: TypeAlias = Literal[WriteKind.GENERAL, WriteKind.ONE_WRITE, WriteKind.POLLING, WriteKind.MIGRATION]
+"""The kinds of transaction that receive a real `Connection` on every database."""
 
 
 def build_topic(namespace: str, queue: str) -> str:
     return f"{namespace}/{queue}"
-
-
-class PipelinedConnection(ABC):
-    """A connection that can send several executions of a statement in one round trip."""
-
-    @abstractmethod
-    def fetch_many(self, statement: TextClause, parameters: Sequence[Mapping[str, Any]]) -> list[Any]:
-        """Implement the function `fetch_many`, atomically even in autocommit mode."""
-
-
-def fetch_many(
-    connection: Connection | PipelinedConnection, statement: TextClause, parameters: Sequence[Mapping[str, Any]]
-) -> list[Any]:
-    """Execute a statement once per set of parameters, in order, and return all rows.
-
-    The executions share a transaction, and count as `"one statement"`. Under READ
-    COMMITTED, each has its own snapshot.
-    """
-    if isinstance(connection, PipelinedConnection):
-        return connection.fetch_many(statement, parameters)
-    return [row for values in parameters for row in connection.execute(statement, values)]
 
 
 class FileLocked(StoreUnavailable):
@@ -148,23 +139,21 @@ class Database(ABC):
     in_flight = 0
     """The number of transactions in flight."""
     has_autocommit = False
-    """Whether `"one write"` autocommits, so that a blocked event loop holds no lock."""
+    """Whether `WriteKind.ONE_WRITE` autocommits, so that a blocked event loop holds no lock."""
 
     @property
     def redacted_url(self) -> str:
         """The URL without its password."""
         return redact_url(self.url)
 
-    @abstractmethod
-    async def write(
-        self, work: Callable[[Connection], T], *, only: TransactionHint | None = None, throttled: bool = False
-    ) -> T:
+    def write(
+        self, work: Callable[[Connection], T], *, kind: SqlAlchemyKind = WriteKind.GENERAL, throttled: bool = False
+    ) -> Coroutine[Any, Any, T]:
         """Run `work` in a transaction and commit it, retrying on deadlock.
 
         Args:
             work: The body of the transaction.
-            only: A promise about what `work` executes. If set, text statements may
-                return their rows as a plain list.
+            kind: A promise about what `work` executes.
             throttled: Whether the caller already limits concurrency. If not, the
                 transaction waits for one of a few shared connections.
 
@@ -172,6 +161,25 @@ class Database(ABC):
             ValueRejected: The database cannot store a value.
             StorePermissionDenied: The database user lacks a privilege.
             StoreUnavailable: Any other database error occurred. A retry may succeed.
+        """
+        return self._run_write(work, kind, throttled=throttled)
+
+    def write_text(self, work: Callable[[TextConnection], T]) -> Coroutine[Any, Any, T]:
+        """Run a transaction of `text()` statements, as `write` does."""
+        return self._run_write(work, WriteKind.TEXT)
+
+    def write_statement(self, work: Callable[[LookupConnection], T]) -> Coroutine[Any, Any, T]:
+        """Run a single `text()` statement, which may autocommit, as `write` does.
+
+        If the statement skips rows, lookups of those rows may follow.
+        """
+        return self._run_write(work, WriteKind.STATEMENT)
+
+    @abstractmethod
+    async def _run_write(self, work: Callable[[Any], T], kind: WriteKind, *, throttled: bool = False) -> T:
+        """Implement the three methods above, which declare the connection for each `kind`.
+
+        Tests replace this method to intercept every write.
         """
 
     @abstractmethod

@@ -12,7 +12,7 @@ from operator import methodcaller
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 from weakref import WeakSet
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Engine, event
 from sqlalchemy.engine import URL, ExceptionContext
 from sqlalchemy.exc import DBAPIError, DisconnectionError, SQLAlchemyError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
@@ -30,8 +30,9 @@ from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
+C = TypeVar("C")
 T = TypeVar("T")
-Connected: TypeAlias = Callable[[], AbstractContextManager[Any]]
+Connected: TypeAlias = Callable[[], AbstractContextManager[C]]
 
 POOL_SIZE = 10
 POOL_TIMEOUT_SECONDS = 10.0
@@ -144,7 +145,7 @@ class PooledDatabase(Database):
         return self._async_engine
 
     async def _run_transaction(
-        self, connected: Connected, work: Callable[[Connection], T], *, throttled: bool, has_timeout: bool = True
+        self, connected: Connected[C], work: Callable[[C], T], *, throttled: bool, has_timeout: bool = True
     ) -> T:
         def perform() -> T:
             with suppress_instrumentation(), connected() as connection:

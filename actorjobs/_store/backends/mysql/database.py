@@ -28,7 +28,7 @@ from actorjobs._store.backends.mysql.topology import check_topology
 from actorjobs._store.backends.mysql.urls import OPTIONS
 from actorjobs._store.backends.url_options import check_no_other_options, pop_connect_timeout, read_options
 from actorjobs._store.sql.credentials import CredentialSource
-from actorjobs._store.sql.database import TransactionHint
+from actorjobs._store.sql.database import WriteKind
 from actorjobs._store.sql.pooled import (
     IDLE_TRANSACTION_SECONDS,
     PooledDatabase,
@@ -146,11 +146,10 @@ class MysqlDatabase(PooledDatabase):
         transport = get_transport(driver_connection)
         return not driver_connection.connected or transport is None or transport.is_closing()
 
-    async def write(
-        self, work: Callable[[Connection], T], *, only: TransactionHint | None = None, throttled: bool = False
-    ) -> T:
-        connected = partial(self._begin, autocommit=only == "one write")
-        run = partial(self._run_transaction, work=work, throttled=throttled, has_timeout=only != "migration")
+    async def _run_write(self, work: Callable[[Connection], T], kind: WriteKind, *, throttled: bool = False) -> T:
+        connected = partial(self._begin, autocommit=kind is WriteKind.ONE_WRITE)
+        has_timeout = kind is not WriteKind.MIGRATION
+        run = partial(self._run_transaction, work=work, throttled=throttled, has_timeout=has_timeout)
         for _ in range(MAX_RESTARTS):
             with suppress(KeyTaken):
                 return await run(partial(connected, may_restart=True))

@@ -8,20 +8,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache, partial
 from importlib import import_module
 from typing import Any
 
 from anyio import CancelScope
-from sqlalchemy import Dialect, Engine, TextClause, create_engine
+from sqlalchemy import Connection, Dialect, Engine, TextClause, create_engine
 from sqlalchemy.dialects import registry
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import NullPool
 from sqlalchemy.util import await_only
 
 from actorjobs._model.transaction import SYNC_DRIVER, Driver
+from actorjobs._store.schema.connections import TextConnection
 from actorjobs._store.sql.backend import make_external_dialect
 from actorjobs.errors import InvalidOption
 
@@ -31,13 +32,19 @@ _in_use: set[int] = set()
 
 
 @contextmanager
-def borrow(driver_connection: Any, driver: Driver, *, only_text: bool) -> Generator[Any]:
+def borrow(driver_connection: Any, driver: Driver) -> Generator[Connection]:
+    """Wrap a connection as `borrow_text` does, but in a real SQLAlchemy `Connection`."""
+    with borrow_text(driver_connection, driver), _get_engine(driver).connect() as connection:
+        yield connection
+
+
+@contextmanager
+def borrow_text(driver_connection: Any, driver: Driver) -> Generator[TextConnection]:
     """Wrap a connection, and undo the block's statements if it raises an exception.
 
     Without the savepoint, a database error would abort the caller's transaction, and
     both drivers would then report its commit as a success. For an async driver, use
-    this inside `greenlet_spawn`. With `only_text`, the block may execute only text
-    queries, which skip SQLAlchemy.
+    this inside `greenlet_spawn`. Each statement must be a query or have a `RETURNING` clause.
     """
     if id(driver_connection) in _in_use:  # One operation could roll back the savepoint of another.
         raise InvalidOption("The connection in tx= is in use. Await one call at a time, or use dispatch_many().")
@@ -47,8 +54,7 @@ def borrow(driver_connection: Any, driver: Driver, *, only_text: bool) -> Genera
     try:
         direct.run_script("SAVEPOINT actorjobs")
         try:
-            with nullcontext(direct) if only_text else _get_engine(driver).connect() as connection:
-                yield connection
+            yield direct
         except BaseException:
             with suppress(Exception):  # A lost connection fails the caller's commit too.
                 direct.run_script("ROLLBACK TO SAVEPOINT actorjobs; RELEASE SAVEPOINT actorjobs")
@@ -81,7 +87,7 @@ def _compile(statement: TextClause, driver: Driver) -> CompiledText:
 
 
 class _TextConnection:
-    """A stand-in for a connection that sends text queries straight to the driver.
+    """A `TextConnection` that sends queries straight to the driver.
 
     The driver prepares them only if it prepares the application's own queries, so the
     application's settings for PgBouncer apply.
@@ -100,9 +106,9 @@ class _TextConnection:
             execute = partial(_run_to_completion, execute)
         self._call(execute, sql)
 
-    def execute(self, statement: TextClause, values: Mapping[str, Any]) -> Any:
+    def execute(self, statement: TextClause, values: Mapping[str, Any] | None = None) -> Any:
         compiled = _compile(statement, self._driver)
-        parameters = compiled.bind(values)
+        parameters = compiled.bind(values or {})
         if self._driver == "asyncpg":
             return self._call(self.connection.fetch, compiled.sql, *parameters.values())
         cursor = self.connection.cursor()

@@ -51,7 +51,7 @@ from actorjobs._store.sql.database import (
     MarkHealthy,
     OnError,
     OnNotification,
-    TransactionHint,
+    WriteKind,
     in_background,
     redact_url,
     unavailable_error,
@@ -182,9 +182,7 @@ class SqliteDatabase(Database):
             self._async_engine = create_async_engine(self.url.set(drivername="sqlite+aiosqlite"))
         return self._async_engine
 
-    async def write(
-        self, work: Callable[[Connection], T], *, only: TransactionHint | None = None, throttled: bool = False
-    ) -> T:
+    async def _run_write(self, work: Callable[[Connection], T], kind: WriteKind, *, throttled: bool = False) -> T:
         return await self._run_in_thread(self._writer, partial(self._write, work))
 
     def _write(self, work: Callable[[Connection], T]) -> T:
