@@ -79,4 +79,4 @@ jobs:
       - run: choco install rabbitmq --yes --no-progress
       - run: python -m pip install "uv>=0.13,<1"
       - run: python -m uv sync --locked --no-default-groups --group windows
-      - run: .venv/Scripts/python -m pytest "@tests/portability/selection.txt"
+      - run: .venv/Scripts/python -m pytest "@tests/system/portability/selection.txt"

@@ -19,8 +19,8 @@ import pytest
 import actorjobs as aj
 from actorjobs.errors import LeaseLost
 from tests.conftest import MakeRuntime
+from tests.isolation import isolated_jobs
 from tests.support.waiting import until
-from tests.worker import isolated_jobs
 
 
 class Held:

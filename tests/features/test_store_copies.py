@@ -16,8 +16,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.pool import NullPool
 
 import actorjobs as aj
+from tests.store.backends.postgres.test_pgbouncer import pgbouncer, render_url
 from tests.store.databases import admin_engine, create_database, drop_database
-from tests.store.test_pgbouncer import pgbouncer, render_url
 from tests.support.ports import free_port
 
 Dispatch = Callable[[str], Awaitable[object]]

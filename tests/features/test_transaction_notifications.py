@@ -27,11 +27,11 @@ from actorjobs._worker import dependencies
 from actorjobs._worker.maintenance import poll
 from tests.brokers.conftest import namespace as namespace
 from tests.features.test_transaction_kinds import DRIVERS, Begin, Rollback, asyncpg_pool, count_runs
-from tests.replication.support import migrate
+from tests.store.backends.postgres.test_pgbouncer import pgbouncer, render_url
 from tests.store.databases import create_database, drop_database
-from tests.store.test_pgbouncer import pgbouncer, render_url
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 from tests.system.conftest import postgres_programs as postgres_programs
+from tests.system.replication.support import migrate
 from tests.system.support.postgres import PostgresServer
 
 NEVER = 3600.0

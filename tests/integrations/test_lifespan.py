@@ -21,10 +21,10 @@ from actorjobs._store.engine.workers import Workers
 from actorjobs.integrations.starlette import lifespan
 from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime
+from tests.isolation import isolated_jobs
 from tests.store.databases import admin_engine
 from tests.support.processes import is_alive
 from tests.support.waiting import until
-from tests.worker import isolated_jobs
 
 database: ContextVar[str] = ContextVar("database", default="missing")
 

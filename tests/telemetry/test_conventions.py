@@ -8,7 +8,7 @@ import pytest
 
 from actorjobs.telemetry import _conventions as conventions
 from tests.telemetry.conftest import Traces
-from tests.telemetry.test_span_trees import Mail, broken
+from tests.telemetry.tracing.test_span_trees import Mail, broken
 
 NAMES = {name: value for name, value in vars(conventions).items() if name.isupper()}
 

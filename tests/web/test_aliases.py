@@ -6,7 +6,7 @@ import pytest
 
 import actorjobs as aj
 from tests.features.test_deferred_runs import leave_deferred, save, sweep
-from tests.web.test_permissions import Users
+from tests.web.auth.test_permissions import Users
 
 pytestmark = pytest.mark.slow
 

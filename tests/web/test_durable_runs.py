@@ -14,9 +14,9 @@ import actorjobs as aj
 from actorjobs._codec.redaction import REDACTED
 from tests.conftest import MakeRuntime
 from tests.support.waiting import becomes
+from tests.web.auth.test_permissions import Users
 from tests.web.conftest import MARKUP, SECRET, Order, Shop
-from tests.web.test_pages import visible_text
-from tests.web.test_permissions import Users
+from tests.web.pages.test_pages import visible_text
 
 CARD = "4111-1111"
 SIGNATURE = "signed-by-eve"

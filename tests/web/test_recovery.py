@@ -13,7 +13,7 @@ import actorjobs as aj
 from actorjobs.admin import ErrorGroup
 from tests.support.dead_letters import JOBS, Failures, create_failures, invoice
 from tests.support.waiting import TIMEOUT_SECONDS, polling
-from tests.web.test_permissions import Users
+from tests.web.auth.test_permissions import Users
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ import actorjobs as aj
 from actorjobs._store.backends.registry import open_database
 from actorjobs._support.clock import SystemClock
 from actorjobs.integrations.django._server_url import build_server_url
-from tests.credentials.accounts import SECRET, Account, steady_load
+from tests.features.credentials.accounts import SECRET, Account, steady_load
 from tests.support.waiting import until
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pydantic
 import pytest
 
-from tests.durable.effects import done
+from tests.features.durable.effects import done
 
 # `scripts/test --lowest` installs an older Pydantic than Pydantic AI supports.
 collect_ignore_glob = ["test_*.py"] if pydantic.VERSION.startswith("2.11.") else []

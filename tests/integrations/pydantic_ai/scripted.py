@@ -15,7 +15,7 @@ from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
 import actorjobs as aj
 from actorjobs.integrations.pydantic_ai import Durability, run_sync
-from tests.durable.effects import DAY, do
+from tests.features.durable.effects import DAY, do
 
 questions: dict[str, list[str]] = {}
 """The IDs of the calls that await approval, by token."""

@@ -28,7 +28,7 @@ import actorjobs as aj
 from actorjobs.integrations.pydantic_ai import Durability, run_sync
 from actorjobs.testing import InlineDispatcher, fake_context
 from actorjobs.testing.harness import JobHarness
-from tests.durable.effects import DAY, define, do, done, flaky, hang_once, report, run_to_completion
+from tests.features.durable.effects import DAY, define, do, done, flaky, hang_once, report, run_to_completion
 from tests.integrations.pydantic_ai import scripted
 from tests.integrations.pydantic_ai.scripted import build_agent, decide, questions
 from tests.support.waiting import TIMEOUT_SECONDS, until

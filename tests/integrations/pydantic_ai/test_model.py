@@ -16,7 +16,7 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._model.work_key import derive_step_key
-from tests.durable.effects import define, done
+from tests.features.durable.effects import define, done
 from tests.integrations.pydantic_ai.scripted import build_agent, decide, questions
 from tests.support.waiting import becomes, until
 

@@ -15,7 +15,7 @@ from pydantic_ai.models.test import TestModel
 import actorjobs as aj
 from actorjobs.integrations.pydantic_ai import Durability
 from actorjobs.testing.harness import JobHarness
-from tests.durable.effects import DAY, Report, define, do, done, run_to_completion
+from tests.features.durable.effects import DAY, Report, define, do, done, run_to_completion
 from tests.integrations.pydantic_ai.scripted import build_agent, questions
 
 

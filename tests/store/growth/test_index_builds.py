@@ -17,10 +17,10 @@ import actorjobs as aj
 from actorjobs._store.backends.postgres import database
 from actorjobs._store.schema.tables import HEAD
 from actorjobs._store.sql.migrate import current_version, upgrade
-from tests.compatibility.next_release import NEXT, build_next_release
-from tests.compatibility.schemas import build_schema, describe_schema
+from tests.project.compatibility.next_release import NEXT, build_next_release
+from tests.project.compatibility.schemas import build_schema, describe_schema
 from tests.store.databases import admin_engine, create_database, drop_database
-from tests.store.test_migrations import migrate
+from tests.store.schema.test_migrations import migrate
 from tests.support.waiting import TIMEOUT_SECONDS
 
 WRITE = text("UPDATE actorjobs_runs SET priority = 1")

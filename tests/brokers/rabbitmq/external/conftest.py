@@ -1,0 +1,29 @@
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterator
+from uuid import uuid4
+
+import pytest
+
+pytest.register_assert_rewrite("tests.brokers.rabbitmq.external.support")
+
+from tests.brokers.rabbitmq.external.support import Broker, open_broker  # noqa: E402
+from tests.brokers.topologies import forget  # noqa: E402
+
+
+@pytest.fixture(scope="module")
+def shared_namespace(rabbitmq_server: str) -> Iterator[str]:
+    """Yield one namespace per module, because declaring the delay queues is slow."""
+    name = f"external-{uuid4().hex[:12]}"
+    yield name
+    asyncio.run(forget(rabbitmq_server, name))
+
+
+@pytest.fixture
+async def broker(rabbitmq_server: str, shared_namespace: str, sqlite_url: str) -> AsyncGenerator[Broker]:
+    """Yield the module's namespace with a new work queue and rejected-messages queue."""
+    async with open_broker(rabbitmq_server, shared_namespace, sqlite_url) as broker:
+        yield broker
+        await broker.channel.queue_delete(broker.work)
+        await broker.channel.queue_delete(broker.rejected)

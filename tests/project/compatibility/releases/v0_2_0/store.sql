@@ -1,0 +1,455 @@
+BEGIN TRANSACTION;
+CREATE TABLE actorjobs_aliases (
+	id BLOB CHECK (id IS NULL OR (typeof(id) = 'blob' AND length(id) = 16)) NOT NULL, 
+	run_id BLOB CHECK (run_id IS NULL OR (typeof(run_id) = 'blob' AND length(run_id) = 16)) NOT NULL, 
+	PRIMARY KEY (id)
+);
+CREATE TABLE actorjobs_attempts (
+	run_id BLOB CHECK (run_id IS NULL OR (typeof(run_id) = 'blob' AND length(run_id) = 16)) NOT NULL, 
+	number INTEGER NOT NULL, 
+	outcome VARCHAR(16) NOT NULL, 
+	next_state VARCHAR(16) NOT NULL, 
+	started_at BIGINT, 
+	ended_at BIGINT NOT NULL, 
+	worker VARCHAR(64), 
+	actor VARCHAR(160), 
+	error TEXT, 
+	span_id BLOB CHECK (span_id IS NULL OR (typeof(span_id) = 'blob' AND length(span_id) = 8)), 
+	trace_id BLOB CHECK (trace_id IS NULL OR (typeof(trace_id) = 'blob' AND length(trace_id) = 16)), 
+	log TEXT, 
+	PRIMARY KEY (run_id, number)
+);
+INSERT INTO "actorjobs_attempts" VALUES(X'01A2D5CFC7D07230AC0011438785576A',1,'failed','retrying',1767225600000000,1767225600000000,'old-worker','default/2','{"name":"ConnectionError","message":"The first attempt fails.","stack":"Traceback (most recent call last):\n  File \"/app/tests/project/compatibility/releases/jobs.py\", line 42, in flaky\n    raise ConnectionError(\"The first attempt fails.\")\nConnectionError: The first attempt fails.\n","frames":[{"file":"tests/project/compatibility/releases/jobs.py","line":42,"function":"flaky","first_line":40,"code":["async def flaky(ctx: aj.JobContext, text: str) -> str:","    if ctx.attempt == 1:","        raise ConnectionError(\"The first attempt fails.\")","    calls.append(text)"]}]}',NULL,NULL,NULL);
+INSERT INTO "actorjobs_attempts" VALUES(X'01A2D5CFC7E37B338E9619415672AD21',1,'failed','dead_lettered',1767225600000000,1767225600000000,'old-worker','default/3','{"name":"ConnectionError","message":"The first attempt fails.","stack":"Traceback (most recent call last):\n  File \"/app/tests/project/compatibility/releases/jobs.py\", line 42, in flaky\n    raise ConnectionError(\"The first attempt fails.\")\nConnectionError: The first attempt fails.\n","frames":[{"file":"tests/project/compatibility/releases/jobs.py","line":42,"function":"flaky","first_line":40,"code":["async def flaky(ctx: aj.JobContext, text: str) -> str:","    if ctx.attempt == 1:","        raise ConnectionError(\"The first attempt fails.\")","    calls.append(text)"]}]}',NULL,NULL,NULL);
+INSERT INTO "actorjobs_attempts" VALUES(X'01A2D5CFC8FB7B5D898E17B426EE71A7',1,'suspended','scheduled',1767225600000000,1767225600000000,'old-worker','default/6',NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_attempts" VALUES(X'01A2D5CFC8EB7D2198333263DF444177',1,'suspended','scheduled',1767225600000000,1767225600000000,'old-worker','default/5',NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_attempts" VALUES(X'01A2D5CFCA42738BBDA83870DDB1E55A',1,'failed','retrying',1767225600000000,1767225600000000,'old-worker','default/9','{"name":"ConnectionError","message":"The later entries wait for this one.","stack":"Traceback (most recent call last):\n  File \"/app/tests/project/compatibility/releases/jobs.py\", line 73, in ledger\n    raise ConnectionError(\"The later entries wait for this one.\")\nConnectionError: The later entries wait for this one.\n","frames":[{"file":"tests/project/compatibility/releases/jobs.py","line":73,"function":"ledger","first_line":71,"code":["async def ledger(ctx: aj.JobContext, account: str, entry: int) -> int:","    if entry == 1 and ctx.attempt == 1:","        raise ConnectionError(\"The later entries wait for this one.\")","    calls.append(f\"entry {entry}\")"]}]}',NULL,NULL,NULL);
+INSERT INTO "actorjobs_attempts" VALUES(X'01A2D5CFCBC57F15943AD656DA587780',1,'failed','dead_lettered',1767225600000000,1767225600000000,'old-worker','default/1','{"name":"Fail","message":"The dead letter holds its key.","stack":"Traceback (most recent call last):\n  File \"/app/tests/project/compatibility/releases/jobs.py\", line 99, in transfer\n    raise aj.Fail(\"The dead letter holds its key.\")\nactorjobs.errors.Fail: The dead letter holds its key.\n","frames":[{"file":"tests/project/compatibility/releases/jobs.py","line":99,"function":"transfer","first_line":97,"code":["async def transfer(ctx: aj.JobContext, account: str, entry: int) -> None:","    if entry == 1 and ctx.attempt == 1:","        raise aj.Fail(\"The dead letter holds its key.\")","    calls.append(f\"transfer {entry}\")"]}]}',NULL,NULL,NULL);
+INSERT INTO "actorjobs_attempts" VALUES(X'01A2D5CFCBB377BEB144E7E9169C2AF4',1,'failed','dead_lettered',1767225600000000,1767225600000000,'old-worker','default/10','{"name":"StepFailed","message":"Step ''pay'' failed after 1 try: Fail: The card was declined.","stack":"Traceback (most recent call last):\n  File \"/app/tests/project/compatibility/releases/jobs.py\", line 107, in record\n    raise aj.Fail(\"The card was declined.\")\nactorjobs.errors.Fail: The card was declined.\n\nactorjobs.errors.StepFailed: Step ''pay'' failed after 1 try: Fail: The card was declined.\n","frames":[{"file":"tests/project/compatibility/releases/jobs.py","line":107,"function":"record","first_line":105,"code":["    async def record(step: str) -> None:","        if step == \"pay\":","            raise aj.Fail(\"The card was declined.\")",""]}]}',NULL,NULL,NULL);
+CREATE TABLE actorjobs_audit_log (
+	id INTEGER NOT NULL, 
+	namespace VARCHAR(64) NOT NULL, 
+	at BIGINT NOT NULL, 
+	principal VARCHAR(128) NOT NULL, 
+	via VARCHAR(16) NOT NULL, 
+	action VARCHAR(32) NOT NULL, 
+	target TEXT NOT NULL, 
+	runs INTEGER, 
+	reason TEXT, 
+	tenant VARCHAR(128), 
+	PRIMARY KEY (id)
+);
+INSERT INTO "actorjobs_audit_log" VALUES(1,'default',1767225600000000,'code','code','pause','queue paused',NULL,NULL,NULL);
+INSERT INTO "actorjobs_audit_log" VALUES(2,'default',1767225600000000,'code','code','cancel','run 01a2d5cf-c80c-73a8-a983-361c88e583c2 of echo',1,NULL,NULL);
+INSERT INTO "actorjobs_audit_log" VALUES(3,'default',1767225600000000,'code','code','put','schedule report',NULL,NULL,NULL);
+INSERT INTO "actorjobs_audit_log" VALUES(4,'default',1767225600000000,'code','code','cancel','run 01a2d5cf-cbff-7c41-97df-421ca43d9b68 of echo',1,NULL,NULL);
+CREATE TABLE actorjobs_backlog (
+	namespace VARCHAR(64) NOT NULL, 
+	at BIGINT NOT NULL, 
+	queue VARCHAR(100) NOT NULL, 
+	waiting BIGINT NOT NULL, 
+	PRIMARY KEY (namespace, at, queue)
+);
+INSERT INTO "actorjobs_backlog" VALUES('default',1767225600000000,'',13);
+INSERT INTO "actorjobs_backlog" VALUES('default',1767225600000000,'default',3);
+INSERT INTO "actorjobs_backlog" VALUES('default',1767225600000000,'paused',10);
+INSERT INTO "actorjobs_backlog" VALUES('default',1767225720000000,'',12);
+INSERT INTO "actorjobs_backlog" VALUES('default',1767225720000000,'default',3);
+INSERT INTO "actorjobs_backlog" VALUES('default',1767225720000000,'paused',9);
+CREATE TABLE actorjobs_batches (
+	id BLOB CHECK (id IS NULL OR (typeof(id) = 'blob' AND length(id) = 16)) NOT NULL, 
+	namespace VARCHAR(64) NOT NULL, 
+	tenant VARCHAR(128) DEFAULT '' NOT NULL, 
+	name VARCHAR(128) NOT NULL, 
+	"key" VARCHAR(255), 
+	filler_id BLOB CHECK (filler_id IS NULL OR (typeof(filler_id) = 'blob' AND length(filler_id) = 16)), 
+	parent BLOB CHECK (parent IS NULL OR (typeof(parent) = 'blob' AND length(parent) = 16)), 
+	state VARCHAR(16) NOT NULL, 
+	then_calls TEXT, 
+	catch_calls TEXT, 
+	finally_calls TEXT, 
+	finally_at BIGINT, 
+	held_until BIGINT, 
+	created_at BIGINT NOT NULL, 
+	sealed_at BIGINT, 
+	ended_at BIGINT, 
+	canceled_at BIGINT, 
+	deleted_done INTEGER DEFAULT '0' NOT NULL, 
+	deleted_failed INTEGER DEFAULT '0' NOT NULL, 
+	PRIMARY KEY (id)
+);
+INSERT INTO "actorjobs_batches" VALUES(X'01A2D5CFC94F7E1DA1EC0E7DE827F785','default','','import',NULL,NULL,NULL,'running','[{"v":1,"id":"01a2d5cf-c963-78d2-9f41-56ae40fef301","job":"summarize","version":1,"queue":"default","payload":{},"unset_fields":null,"constructor_args":{},"tenant":null,"traceparent":"00-6ce779726b08f60105cae70d3650b93e-ffffffffffffffff-01","tracestate":null,"baggage":null,"attempt":0,"max_attempts":5,"retry":null,"timeout":null,"unique":null,"retention":null,"parent":null,"batch":"then:01a2d5cf-c94f-7e1d-a1ec-0e7de827f785","is_intermediate":null,"added_by":null,"after":[],"replay_of":null,"replay_if":null,"is_bulk_replay":null,"deduplication_key":null,"dispatched_by":null,"delay":null,"run_at":null,"expires_in":null,"priority":4,"idempotency_key":null,"key_expires_in":null,"on_failed_key":null,"tags":[],"meta":{"case":"callback"},"script":"tests.project.compatibility.releases.jobs:summarize","partition_key":"5","costs":null}]',NULL,NULL,NULL,NULL,1767225600000000,1767225600000000,NULL,NULL,0,0);
+CREATE TABLE actorjobs_dependencies (
+	depends_on_id BLOB CHECK (depends_on_id IS NULL OR (typeof(depends_on_id) = 'blob' AND length(depends_on_id) = 16)) NOT NULL, 
+	dependent_id BLOB CHECK (dependent_id IS NULL OR (typeof(dependent_id) = 'blob' AND length(dependent_id) = 16)) NOT NULL, 
+	input_fields TEXT, 
+	source_version INTEGER, 
+	PRIMARY KEY (depends_on_id, dependent_id)
+);
+INSERT INTO "actorjobs_dependencies" VALUES(X'01A2D5CFC930730DBB455AA74110613B',X'01A2D5CFC930766B96517930117694C1','["text"]',1);
+INSERT INTO "actorjobs_dependencies" VALUES(X'01A2D5CFCBFF7C4197DF421CA43D9B68',X'01A2D5CFCC1E7C0A84D2423836C90FE4',NULL,NULL);
+CREATE TABLE actorjobs_events (
+	id INTEGER NOT NULL, 
+	run_id BLOB CHECK (run_id IS NULL OR (typeof(run_id) = 'blob' AND length(run_id) = 16)) NOT NULL, 
+	at BIGINT NOT NULL, 
+	event VARCHAR(32) NOT NULL, 
+	state VARCHAR(16) NOT NULL, 
+	attempt INTEGER NOT NULL, 
+	detail TEXT, 
+	PRIMARY KEY (id)
+);
+INSERT INTO "actorjobs_events" VALUES(1,X'01A2D5CFC80C73A8A983361C88E583C2',1767225600000000,'canceled','canceled',0,NULL);
+INSERT INTO "actorjobs_events" VALUES(2,X'01A2D5CFCBFF7C4197DF421CA43D9B68',1767225600000000,'canceled','canceled',0,NULL);
+INSERT INTO "actorjobs_events" VALUES(3,X'01A2D5CFCC1E7C0A84D2423836C90FE4',1767225600000000,'canceled','canceled',0,'{"reason":"it waited for 01a2d5cf-cbff-7c41-97df-421ca43d9b68, which was canceled"}');
+INSERT INTO "actorjobs_events" VALUES(4,X'01A2D5CFC7BB7D0A9DBC9FDFE8B3ABCD',1767225601002000,'expired','expired',0,NULL);
+CREATE TABLE actorjobs_identity (
+	id VARCHAR(36) NOT NULL, 
+	oldest_compatible VARCHAR(16), 
+	PRIMARY KEY (id)
+);
+INSERT INTO "actorjobs_identity" VALUES('44e1c4fa-57a9-4a91-a8ea-68b196543ec8','20270102');
+CREATE TABLE actorjobs_jobs (
+	namespace VARCHAR(64) NOT NULL, 
+	name VARCHAR(128) NOT NULL, 
+	script TEXT NOT NULL, 
+	history TEXT, 
+	PRIMARY KEY (namespace, name)
+);
+INSERT INTO "actorjobs_jobs" VALUES('default','render','tests.project.compatibility.releases.jobs:render','{"defaults":{"2:locale":"50eac10e7966a04e"}}');
+INSERT INTO "actorjobs_jobs" VALUES('default','append','tests.project.compatibility.releases.jobs:append',NULL);
+INSERT INTO "actorjobs_jobs" VALUES('default','echo','tests.project.compatibility.releases.jobs:echo',NULL);
+INSERT INTO "actorjobs_jobs" VALUES('default','flaky','tests.project.compatibility.releases.jobs:flaky',NULL);
+INSERT INTO "actorjobs_jobs" VALUES('default','insert','tests.project.compatibility.releases.jobs:insert',NULL);
+INSERT INTO "actorjobs_jobs" VALUES('default','ledger','tests.project.compatibility.releases.jobs:ledger',NULL);
+INSERT INTO "actorjobs_jobs" VALUES('default','order','tests.project.compatibility.releases.jobs:order',NULL);
+INSERT INTO "actorjobs_jobs" VALUES('default','reindex','tests.project.compatibility.releases.jobs:reindex',NULL);
+INSERT INTO "actorjobs_jobs" VALUES('default','stream','tests.project.compatibility.releases.jobs:stream',NULL);
+INSERT INTO "actorjobs_jobs" VALUES('default','summarize','tests.project.compatibility.releases.jobs:summarize',NULL);
+INSERT INTO "actorjobs_jobs" VALUES('default','transfer','tests.project.compatibility.releases.jobs:transfer',NULL);
+INSERT INTO "actorjobs_jobs" VALUES('default','trip','tests.project.compatibility.releases.jobs:trip',NULL);
+CREATE TABLE actorjobs_limit_keys (
+	name VARCHAR(128) NOT NULL, 
+	namespace VARCHAR(64) NOT NULL, 
+	state TEXT, 
+	used_at BIGINT NOT NULL, 
+	PRIMARY KEY (name, namespace)
+);
+INSERT INTO "actorjobs_limit_keys" VALUES('account=cash','default',NULL,1767225600000000);
+INSERT INTO "actorjobs_limit_keys" VALUES('account=savings','default',NULL,1767225600000000);
+CREATE TABLE actorjobs_limit_settings (
+	namespace VARCHAR(64) NOT NULL, 
+	name VARCHAR(128) NOT NULL, 
+	rule TEXT NOT NULL, 
+	reason TEXT, 
+	PRIMARY KEY (namespace, name)
+);
+CREATE TABLE actorjobs_messages (
+	id BLOB CHECK (id IS NULL OR (typeof(id) = 'blob' AND length(id) = 16)) NOT NULL, 
+	namespace VARCHAR(64) NOT NULL, 
+	recipient_id BLOB CHECK (recipient_id IS NULL OR (typeof(recipient_id) = 'blob' AND length(recipient_id) = 16)) NOT NULL, 
+	tenant VARCHAR(128) DEFAULT '' NOT NULL, 
+	job VARCHAR(128) NOT NULL, 
+	run_key VARCHAR(255), 
+	name VARCHAR(100) NOT NULL, 
+	state VARCHAR(16) NOT NULL, 
+	value TEXT NOT NULL, 
+	hidden_fields TEXT, 
+	"key" VARCHAR(255), 
+	sender VARCHAR(128), 
+	sent_at BIGINT NOT NULL, 
+	expires_at BIGINT, 
+	received_by VARCHAR(255), 
+	reason TEXT, 
+	PRIMARY KEY (id)
+);
+INSERT INTO "actorjobs_messages" VALUES(X'01A2D5CFC909708EAE0BE77BAA185EB2','default',X'01A2D5CFC8FB7B5D898E17B426EE71A7','','order',NULL,'approval','pending','"ada"',NULL,NULL,NULL,1767225600000000,NULL,NULL,NULL);
+CREATE TABLE actorjobs_operations (
+	id INTEGER NOT NULL, 
+	namespace VARCHAR(64) NOT NULL, 
+	action VARCHAR(32) NOT NULL, 
+	target TEXT NOT NULL, 
+	scope TEXT NOT NULL, 
+	runs INTEGER, 
+	processed INTEGER DEFAULT '0' NOT NULL, 
+	total INTEGER DEFAULT '0' NOT NULL, 
+	skipped INTEGER DEFAULT '0' NOT NULL, 
+	failed TEXT, 
+	error TEXT, 
+	stopped_by VARCHAR(128), 
+	seen_at BIGINT NOT NULL, 
+	ended_at BIGINT, 
+	PRIMARY KEY (id)
+);
+CREATE TABLE actorjobs_queues (
+	namespace VARCHAR(64) NOT NULL, 
+	name VARCHAR(100) NOT NULL, 
+	is_paused BOOLEAN DEFAULT false NOT NULL, 
+	concurrency INTEGER, 
+	reason TEXT, 
+	reconciler VARCHAR(36), 
+	reconciler_expires_at BIGINT, 
+	PRIMARY KEY (namespace, name)
+);
+INSERT INTO "actorjobs_queues" VALUES('default','default',0,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_queues" VALUES('default','paused',1,NULL,NULL,NULL,NULL);
+CREATE TABLE actorjobs_runs (
+	id BLOB CHECK (id IS NULL OR (typeof(id) = 'blob' AND length(id) = 16)) NOT NULL, 
+	namespace VARCHAR(64) NOT NULL, 
+	tenant VARCHAR(128) DEFAULT '' NOT NULL, 
+	job VARCHAR(128) NOT NULL, 
+	version INTEGER DEFAULT '1' NOT NULL, 
+	queue VARCHAR(100) NOT NULL, 
+	priority SMALLINT NOT NULL, 
+	max_attempts INTEGER NOT NULL, 
+	timeout DOUBLE, 
+	payload TEXT NOT NULL, 
+	unset_fields TEXT, 
+	constructor_args TEXT, 
+	retry TEXT, 
+	retention DOUBLE, 
+	tags TEXT, 
+	meta TEXT, 
+	traceparent BLOB CHECK (traceparent IS NULL OR (typeof(traceparent) = 'blob' AND length(traceparent) = 26)), 
+	tracestate TEXT, 
+	baggage TEXT, 
+	parent BLOB CHECK (parent IS NULL OR (typeof(parent) = 'blob' AND length(parent) = 16)), 
+	batch VARCHAR(44), 
+	replay_of BLOB CHECK (replay_of IS NULL OR (typeof(replay_of) = 'blob' AND length(replay_of) = 16)), 
+	replayed_as BLOB CHECK (replayed_as IS NULL OR (typeof(replayed_as) = 'blob' AND length(replayed_as) = 16)), 
+	input_from BLOB CHECK (input_from IS NULL OR (typeof(input_from) = 'blob' AND length(input_from) = 16)), 
+	deduplication_key VARCHAR(255), 
+	idempotency_key VARCHAR(255), 
+	fingerprint VARCHAR(200), 
+	key_expires_at BIGINT, 
+	uniqueness_config TEXT, 
+	first_inserted_at BIGINT, 
+	inserted_at BIGINT NOT NULL, 
+	insert_seq BIGINT DEFAULT '0' NOT NULL, 
+	order_key VARCHAR(132), 
+	has_stream BOOLEAN, 
+	checkpoint TEXT, 
+	seq INTEGER DEFAULT '1' NOT NULL, 
+	failures INTEGER DEFAULT '0' NOT NULL, 
+	lost_attempts INTEGER DEFAULT '0' NOT NULL, 
+	available_at BIGINT NOT NULL, 
+	expires_at BIGINT, 
+	unique_digest VARCHAR(80), 
+	order_rank SMALLINT, 
+	partition_key VARCHAR(500) DEFAULT '' NOT NULL, 
+	attempt INTEGER DEFAULT '0' NOT NULL, 
+	claimed_at BIGINT, 
+	claimed_by VARCHAR(64), 
+	state VARCHAR(16) NOT NULL, 
+	attempted_at BIGINT, 
+	finished_at BIGINT, 
+	progress TEXT, 
+	progress_at BIGINT, 
+	cancel_requested_at BIGINT, 
+	cancel_forced_at BIGINT, 
+	generation INTEGER DEFAULT '1' NOT NULL, 
+	continued_at BIGINT, 
+	reason TEXT, 
+	error_group VARCHAR(16), 
+	actor VARCHAR(160), 
+	span_id BLOB CHECK (span_id IS NULL OR (typeof(span_id) = 'blob' AND length(span_id) = 8)), 
+	trace_id BLOB CHECK (trace_id IS NULL OR (typeof(trace_id) = 'blob' AND length(trace_id) = 16)), 
+	result TEXT, 
+	started_attempt INTEGER DEFAULT '0' NOT NULL, 
+	forgiven_losses INTEGER DEFAULT '0' NOT NULL, 
+	order_at BIGINT, 
+	order_inserted_at BIGINT, 
+	result_version INTEGER, 
+	first_payload TEXT, 
+	first_version INTEGER, 
+	root_traceparent BLOB CHECK (root_traceparent IS NULL OR (typeof(root_traceparent) = 'blob' AND length(root_traceparent) = 26)), 
+	attempt_timeout DOUBLE, 
+	expires_in DOUBLE, 
+	canceled_with BLOB CHECK (canceled_with IS NULL OR (typeof(canceled_with) = 'blob' AND length(canceled_with) = 16)), 
+	is_intermediate BOOLEAN, 
+	costs VARCHAR(120), 
+	abandoned_on VARCHAR(16), 
+	PRIMARY KEY (id)
+);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFC7837B9BA7AFA290F3611A57','default','acme','echo',1,'default',4,5,NULL,'{"text":"succeeded"}',NULL,NULL,NULL,NULL,NULL,'{"case":"succeeded"}',X'0023FA815D7A589253FDD55D2ED7AE4AF6FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,'0e404283-939e-517b-8244-75ac8e75c55a','once','18044299bd805aadf0c821de28de52c94fd1bc26be11d9430406b6e3e6e28dac',NULL,NULL,NULL,1767225600000000,0,NULL,NULL,NULL,1,0,0,1767225600000000,NULL,NULL,NULL,'',1,1767225600000000,'old-worker','succeeded',1767225600000000,1767225600000000,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,'default/1',NULL,NULL,'"succeeded"',0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFC78F7F70823C941082E01A03','default','','echo',1,'default',4,5,NULL,'{"text":"scheduled"}',NULL,NULL,NULL,NULL,NULL,'{"case":"scheduled"}',X'00D772E4F679F5896D35F713C4CE24C3E0FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,1,NULL,NULL,NULL,1,0,0,1767226200000000,NULL,NULL,NULL,'',0,NULL,NULL,'scheduled',NULL,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFC79B7DA199B93EE7C4E03CF5','default','','echo',1,'paused',4,5,NULL,'{"text":"queued"}',NULL,NULL,NULL,NULL,NULL,'{"case":"queued"}',X'006C63E1FABB54EB8F0B0A43A80BE1CCE6FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,2,NULL,NULL,NULL,1,0,0,1767225600000000,NULL,NULL,NULL,'5',0,NULL,NULL,'queued',NULL,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFC7BB7D0A9DBC9FDFE8B3ABCD','default','','echo',1,'paused',4,5,NULL,'{"text":"expired"}',NULL,NULL,NULL,NULL,NULL,'{"case":"expired"}',X'007CB481E3F605AE7BDE2B637D37B2E786FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,3,NULL,NULL,NULL,1,0,0,1767225600000000,1767225601000000,NULL,NULL,'5',0,NULL,NULL,'expired',NULL,1767225601002000,NULL,NULL,NULL,NULL,1,NULL,'expired before it could start',NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1.0,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFC7D07230AC0011438785576A','default','','flaky',1,'default',4,2,NULL,'{"text":"retrying"}',NULL,NULL,NULL,NULL,NULL,'{"case":"retrying"}',X'00B0FB8E412017D9AD5F71DAA56002E882FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,4,NULL,NULL,NULL,2,1,0,1767226200000000,NULL,NULL,NULL,'',1,1767225600000000,'old-worker','retrying',1767225600000000,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,'721c80a5c443f461',NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFC7E37B338E9619415672AD21','default','','flaky',1,'default',4,1,NULL,'{"text":"dead_lettered"}',NULL,NULL,'{"attempts":1,"backoff":{"kind":"exponential","base":15.0,"factor":2.0,"cap":3600.0,"jitter":0.1},"max_elapsed":null}',NULL,NULL,'{"case":"dead_lettered"}',X'0065DDB64833DCB42E35753D9E56D09061FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,5,NULL,NULL,NULL,1,1,0,1767225600000000,NULL,NULL,NULL,'',1,1767225600000000,'old-worker','dead_lettered',1767225600000000,1767225600000000,NULL,NULL,NULL,NULL,1,NULL,'exhausted','721c80a5c443f461',NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFC7FB798FB0D57982C4139FFF','default','','stream',1,'default',4,5,NULL,'{}',NULL,NULL,NULL,NULL,NULL,'{"case":"running"}',X'0085B1298595D50C8360517D2ED58CB7C1FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,6,NULL,1,'{"page":7}',1,0,0,1767225600000000,NULL,NULL,NULL,'5',1,1767225600000000,'old-worker','running',NULL,NULL,NULL,1767225600000000,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFC80C73A8A983361C88E583C2','default','','echo',1,'paused',4,5,NULL,'{"text":"canceled"}',NULL,NULL,NULL,NULL,NULL,'{"case":"canceled"}',X'009BE3080A7F185E57B92ED5FC228A5055FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,7,NULL,NULL,NULL,1,0,0,1767225600000000,NULL,NULL,NULL,'5',0,NULL,NULL,'canceled',NULL,1767225600000000,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFC8EB7D2198333263DF444177','default','','order',1,'default',4,5,NULL,'{"name":"waiting"}',NULL,NULL,NULL,NULL,NULL,'{"case":"durable, waiting"}',X'0017168DF8DBDCDF48A1F64E459D36851EFFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,8,NULL,NULL,NULL,2,0,0,1798761600000000,NULL,NULL,NULL,'',1,1767225600000000,'old-worker','scheduled',1767225600000000,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFC8FB7B5D898E17B426EE71A7','default','','order',1,'default',4,5,NULL,'{"name":"sleeping"}',NULL,NULL,NULL,NULL,NULL,'{"case":"durable, sleeping"}',X'0011552640115D7DCD62B04297C5CAF34BFFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,9,NULL,NULL,NULL,2,0,0,1767226200000000,NULL,NULL,NULL,'',1,1767225600000000,'old-worker','scheduled',1767225600000000,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFC9317BAA9DF1D2D19EDB7B50','default','','echo',1,'default',4,5,NULL,'{"text":"a"}',NULL,NULL,NULL,NULL,NULL,'{"case":"link a"}',X'00DFC6358023AFE771453213C8A4AB516FFFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,10,NULL,NULL,NULL,1,0,0,1767225600000000,NULL,NULL,NULL,'',1,1767225600000000,'old-worker','succeeded',1767225600000000,1767225600000000,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,'default/7',NULL,NULL,'"a"',0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFC930730DBB455AA74110613B','default','','append',1,'paused',4,5,NULL,'{"text":"a","suffix":"b"}',NULL,NULL,NULL,NULL,NULL,'{"case":"link b"}',X'007841D22EAD4F0BBF6C2743E4353287CAFFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,X'01A2D5CFC9317BAA9DF1D2D19EDB7B50',NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,11,NULL,NULL,NULL,2,0,0,1767225600000000,NULL,NULL,NULL,'5',0,NULL,NULL,'scheduled',NULL,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFC930766B96517930117694C1','default','','append',1,'paused',4,5,NULL,'{"suffix":"c"}',NULL,NULL,NULL,NULL,NULL,'{"case":"link c"}',X'00FEE4A5A0748EF768A904B5F217CB4913FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,12,NULL,NULL,NULL,1,0,0,253370764800000000,NULL,NULL,NULL,'',0,NULL,NULL,'scheduled',NULL,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFC9997245A18D6E7B98BC28B1','default','','echo',1,'default',4,5,NULL,'{"text":"member 1"}',NULL,NULL,NULL,NULL,NULL,'{"case":"member 1"}',X'007BCDDBBF7BCBD434E38F2789738BE1C4FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,'01a2d5cf-c94f-7e1d-a1ec-0e7de827f785',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,14,NULL,NULL,NULL,1,0,0,1767225600000000,NULL,NULL,NULL,'',1,1767225600000000,'old-worker','succeeded',1767225600000000,1767225600000000,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,'default/8',NULL,NULL,'"member 1"',0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFC9F37A00BE0BCF3B0F8DDDAD','default','','echo',1,'paused',4,5,NULL,'{"text":"member 2"}',NULL,NULL,NULL,NULL,NULL,'{"case":"member 2"}',X'001BEE516371D0B9498DD0C76704EC42EDFFFFFFFFFFFFFFFF01',NULL,NULL,NULL,'01a2d5cf-c94f-7e1d-a1ec-0e7de827f785',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,15,NULL,NULL,NULL,1,0,0,1767225600000000,NULL,NULL,NULL,'5',0,NULL,NULL,'queued',NULL,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFCA42738BBDA83870DDB1E55A','default','','ledger',1,'default',4,2,NULL,'{"account":"cash","entry":1}',NULL,NULL,NULL,NULL,NULL,'{"case":"ordered 1"}',X'002D95AFBF69C29208ED5ED2DF3C5184AFFFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,16,'account=cash',NULL,NULL,2,1,0,1767226200000000,NULL,NULL,0,'',1,1767225600000000,'old-worker','retrying',1767225600000000,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,'6542d39963765e8d',NULL,NULL,NULL,NULL,0,0,1767225600000000,1767225600000000,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFCA7F7FC5A8FBE14D0F84A6E1','default','','insert',1,'paused',4,5,NULL,'{"number":1}',NULL,NULL,NULL,NULL,NULL,'{"case":"chunked 1"}',X'00DF4BB52894D252CBC986259A517F9B1CFFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,17,NULL,NULL,NULL,1,0,0,1767225600000000,NULL,NULL,NULL,'5*#1b3a42141c3b1bf3=#ef27c30d04f216d5',0,NULL,NULL,'queued',NULL,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFCAAC76548401E069999AFF79','default','','ledger',1,'default',4,2,NULL,'{"account":"cash","entry":2}',NULL,NULL,NULL,NULL,NULL,'{"case":"ordered 2"}',X'0070AD0B0234987018492EC02226FDC7BFFFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,18,'account=cash',NULL,NULL,1,0,0,1767225600000000,NULL,NULL,2,'~5account=cash',0,NULL,NULL,'queued',NULL,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFCABD7AAFB6725D0845F79830','default','','insert',1,'paused',4,5,NULL,'{"number":2}',NULL,NULL,NULL,NULL,NULL,'{"case":"chunked 2"}',X'0023455512372A28B56FE684865BC76F95FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,19,NULL,NULL,NULL,1,0,0,1767225600000000,NULL,NULL,NULL,'5*#1b3a42141c3b1bf3=#ef27c30d04f216d5',0,NULL,NULL,'queued',NULL,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFCAFD73BFA95BF1BCED6CEFEE','default','','ledger',1,'default',4,2,NULL,'{"account":"cash","entry":3}',NULL,NULL,NULL,NULL,NULL,'{"case":"ordered 3"}',X'005E703518A335CA185AD7E46A29E876B5FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,20,'account=cash',NULL,NULL,1,0,0,1767225600000000,NULL,NULL,2,'~5account=cash',0,NULL,NULL,'queued',NULL,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFCB23787ABEDD51EE8199A585','default','','insert',1,'paused',4,5,NULL,'{"number":3}',NULL,NULL,NULL,NULL,NULL,'{"case":"chunked 3"}',X'0079FA0859DC355780BB38174ABAC44BEDFFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,21,NULL,NULL,NULL,1,0,0,1767225600000000,NULL,NULL,NULL,'5*#1b3a42141c3b1bf3=#ef27c30d04f216d5',0,NULL,NULL,'queued',NULL,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFCB33786C9A55F973BCDA6A91','default','','reindex',1,'paused',4,5,NULL,'{"document":7}',NULL,NULL,NULL,NULL,NULL,'{"case":"unique while active"}',X'00FE913E5A71C1C394AE7D3331EEC3FB87FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,'{"by":null,"while_":"active","period":null,"on_conflict":"return","max_wait":null}',NULL,1767225600000000,22,NULL,NULL,NULL,1,0,0,1767225600000000,NULL,'ec6022d4cb75f0e6bc11937cde48a347e523c369w',NULL,'5',0,NULL,NULL,'queued',NULL,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFCB477BC7BA44A1FB910D4833','default','','reindex',1,'paused',4,5,NULL,'{"document":7}',NULL,NULL,NULL,NULL,NULL,'{"case":"unique while queued"}',X'00D84076C1736BAA90D2EE03F768CDF258FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,'{"by":["document"],"while_":"queued","period":null,"on_conflict":"return","max_wait":null}',NULL,1767225600000000,23,NULL,NULL,NULL,1,0,0,1767225600000000,NULL,'ac4da19e72528a9e9dd36477aa5f2603f226a2eeq',NULL,'5',0,NULL,NULL,'queued',NULL,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFCB507032943F0C53102E4B13','default','','reindex',1,'paused',4,5,NULL,'{"document":7}',NULL,NULL,NULL,NULL,NULL,'{"case":"unique per period"}',X'002F60833E7E86CBE07A6E398F9AB66772FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,'{"by":null,"while_":"active","period":3600.0,"on_conflict":"return","max_wait":null}',NULL,1767225600000000,24,NULL,NULL,NULL,1,0,0,1767225600000000,NULL,'ec6022d4cb75f0e6bc11937cde48a347e523c369p.490896',NULL,'5',0,NULL,NULL,'queued',NULL,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFCBB377BEB144E7E9169C2AF4','default','','trip',1,'default',4,5,NULL,'{}',NULL,NULL,NULL,NULL,NULL,'{"case":"compensated"}',X'00ACBAC5345E6B4FF9FE38236435A7213AFFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,25,NULL,NULL,NULL,1,1,0,1767225600000000,NULL,NULL,NULL,'',1,1767225600000000,'old-worker','dead_lettered',1767225600000000,1767225600000000,NULL,NULL,NULL,NULL,1,NULL,'permanent','4853e193d62b594b',NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFCBB5746CB6F8DA14F1A6BB64','default','','render',2,'default',4,5,NULL,'{"document":7,"locale":"en"}',NULL,NULL,NULL,NULL,NULL,'{"case":"unique with a default"}',X'000C7C94B78195908859A4703B093144FDFFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,'{"by":null,"while_":"active","period":null,"on_conflict":"return","max_wait":null,"optional":{"locale":"50eac10e7966a04e"}}',NULL,1767225600000000,26,NULL,NULL,NULL,1,0,0,1767226200000000,NULL,'v00000002b75f0e6bc11937cde48a347e523c369w',NULL,'',0,NULL,NULL,'scheduled',NULL,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFCBC57F15943AD656DA587780','default','','transfer',1,'default',4,5,NULL,'{"account":"savings","entry":1}',NULL,NULL,NULL,NULL,NULL,'{"case":"held 1"}',X'00A23A315992CFB53D03471333E0ED0AC9FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,27,'account=savings',NULL,NULL,1,1,0,1767225600000000,NULL,NULL,4,'',1,1767225600000000,'old-worker','dead_lettered',1767225600000000,1767225600000000,NULL,NULL,NULL,NULL,1,NULL,'permanent','529bb605329c66a5',NULL,NULL,NULL,NULL,0,0,1767225600000000,1767225600000000,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFCBDF72FB969416F4A869B1D1','default','','transfer',1,'default',4,5,NULL,'{"account":"savings","entry":2}',NULL,NULL,NULL,NULL,NULL,'{"case":"held 2"}',X'008F238AEB892EAAAE02CB06D77EB977AFFFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,28,'account=savings',NULL,NULL,1,0,0,1767225600000000,NULL,NULL,2,'~5account=savings!',0,NULL,NULL,'queued',NULL,NULL,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFCBFF7C4197DF421CA43D9B68','default','','echo',1,'paused',4,5,NULL,'{"text":"canceled dependency"}',NULL,NULL,NULL,NULL,NULL,'{"case":"canceled dependency"}',X'0076115D4AA188D5BA7C87FFD1D5A59185FFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,29,NULL,NULL,NULL,1,0,0,1767225600000000,NULL,NULL,NULL,'5',0,NULL,NULL,'canceled',NULL,1767225600000000,NULL,NULL,NULL,NULL,1,NULL,NULL,NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+INSERT INTO "actorjobs_runs" VALUES(X'01A2D5CFCC1E7C0A84D2423836C90FE4','default','','echo',1,'default',4,5,NULL,'{"text":"canceled dependent"}',NULL,NULL,NULL,NULL,NULL,'{"case":"canceled dependent"}',X'00D1C4D6DB0486726130C7B7CE12540CADFFFFFFFFFFFFFFFF01',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,30,NULL,NULL,NULL,1,0,0,253370764800000000,NULL,NULL,NULL,'',0,NULL,NULL,'canceled',NULL,1767225600000000,NULL,NULL,NULL,NULL,1,NULL,'it waited for 01a2d5cf-cbff-7c41-97df-421ca43d9b68, which was canceled',NULL,NULL,NULL,NULL,NULL,0,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL,X'01A2D5CFCBFF7C4197DF421CA43D9B68',NULL,NULL,NULL);
+CREATE TABLE actorjobs_schedules (
+	namespace VARCHAR(64) NOT NULL, 
+	name VARCHAR(128) NOT NULL, 
+	timing TEXT NOT NULL, 
+	envelope TEXT NOT NULL, 
+	is_declared BOOLEAN NOT NULL, 
+	schedules_digest VARCHAR(16), 
+	previous_digests TEXT, 
+	next_at BIGINT NOT NULL, 
+	due_at BIGINT, 
+	reason TEXT, 
+	last_tick_at BIGINT, 
+	last_run BLOB CHECK (last_run IS NULL OR (typeof(last_run) = 'blob' AND length(last_run) = 16)), 
+	missed INTEGER DEFAULT '0' NOT NULL, 
+	last_error TEXT, 
+	state VARCHAR(16) DEFAULT 'active' NOT NULL, 
+	PRIMARY KEY (namespace, name)
+);
+INSERT INTO "actorjobs_schedules" VALUES('default','report','{"cron":"15 0 * * *","tz":"UTC","every":null,"misfire":"one","overlap":"allow","jitter":0.0}','{"v":1,"job":"echo","version":1,"queue":"default","payload":{"text":"tick"},"unset_fields":null,"constructor_args":{},"tenant":null,"tracestate":null,"attempt":0,"max_attempts":5,"retry":null,"timeout":null,"unique":null,"retention":null,"batch":null,"is_intermediate":null,"after":[],"replay_of":null,"replay_if":null,"is_bulk_replay":null,"deduplication_key":null,"dispatched_by":null,"delay":null,"run_at":null,"expires_in":null,"priority":4,"idempotency_key":null,"key_expires_in":null,"on_failed_key":null,"tags":[],"meta":{"case":"tick"},"script":"tests.project.compatibility.releases.jobs:echo","partition_key":"5","costs":null}',0,NULL,NULL,1767226500000000,1767226500000000,NULL,NULL,NULL,0,NULL,'active');
+CREATE TABLE actorjobs_schema (
+	version_num VARCHAR(32) NOT NULL, 
+	CONSTRAINT actorjobs_schema_pkc PRIMARY KEY (version_num)
+);
+INSERT INTO "actorjobs_schema" VALUES('20270102');
+CREATE TABLE actorjobs_sessions (
+	digest VARCHAR(64) NOT NULL, 
+	namespace VARCHAR(64) NOT NULL, 
+	name VARCHAR(128) NOT NULL, 
+	token_mac VARCHAR(64) NOT NULL, 
+	ends_at BIGINT NOT NULL, 
+	PRIMARY KEY (digest)
+);
+CREATE TABLE actorjobs_statistics (
+	namespace VARCHAR(64) NOT NULL, 
+	span INTEGER NOT NULL, 
+	at BIGINT NOT NULL, 
+	queue VARCHAR(100) NOT NULL, 
+	job VARCHAR(128) NOT NULL, 
+	succeeded BIGINT DEFAULT '0' NOT NULL, 
+	failed BIGINT DEFAULT '0' NOT NULL, 
+	dead_lettered BIGINT DEFAULT '0' NOT NULL, 
+	within_0 BIGINT DEFAULT '0' NOT NULL, 
+	within_1 BIGINT DEFAULT '0' NOT NULL, 
+	within_2 BIGINT DEFAULT '0' NOT NULL, 
+	within_3 BIGINT DEFAULT '0' NOT NULL, 
+	within_4 BIGINT DEFAULT '0' NOT NULL, 
+	within_5 BIGINT DEFAULT '0' NOT NULL, 
+	within_6 BIGINT DEFAULT '0' NOT NULL, 
+	within_7 BIGINT DEFAULT '0' NOT NULL, 
+	within_8 BIGINT DEFAULT '0' NOT NULL, 
+	within_9 BIGINT DEFAULT '0' NOT NULL, 
+	within_10 BIGINT DEFAULT '0' NOT NULL, 
+	within_11 BIGINT DEFAULT '0' NOT NULL, 
+	PRIMARY KEY (namespace, span, at, queue, job)
+);
+CREATE TABLE actorjobs_steps (
+	run_id BLOB CHECK (run_id IS NULL OR (typeof(run_id) = 'blob' AND length(run_id) = 16)) NOT NULL, 
+	name VARCHAR(255) NOT NULL, 
+	kind VARCHAR(16) NOT NULL, 
+	state VARCHAR(16) NOT NULL, 
+	seq INTEGER NOT NULL, 
+	branch TEXT NOT NULL, 
+	attempt INTEGER NOT NULL, 
+	failures INTEGER NOT NULL, 
+	result TEXT, 
+	error TEXT, 
+	checkpoint TEXT, 
+	hidden_fields TEXT, 
+	source VARCHAR(100), 
+	other_run BLOB CHECK (other_run IS NULL OR (typeof(other_run) = 'blob' AND length(other_run) = 16)), 
+	due_at BIGINT, 
+	started_at BIGINT, 
+	at BIGINT NOT NULL, 
+	role VARCHAR(16), 
+	PRIMARY KEY (run_id, name)
+);
+INSERT INTO "actorjobs_steps" VALUES(X'01A2D5CFC8EB7D2198333263DF444177','reserve','step','done',2,'',1,0,'"reserved"',NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,1767225600000000,NULL);
+INSERT INTO "actorjobs_steps" VALUES(X'01A2D5CFC8FB7B5D898E17B426EE71A7','reserve','step','done',2,'',1,0,'"reserved"',NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,1767225600000000,NULL);
+INSERT INTO "actorjobs_steps" VALUES(X'01A2D5CFC8EB7D2198333263DF444177','wait_for(approval)','wait','pending',3,'',1,0,NULL,NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,1767225600000000,NULL);
+INSERT INTO "actorjobs_steps" VALUES(X'01A2D5CFC8FB7B5D898E17B426EE71A7','sleep(cool off)','sleep','pending',3,'',1,0,NULL,NULL,NULL,NULL,NULL,NULL,1767226200000000,1767225600000000,1767225600000000,NULL);
+INSERT INTO "actorjobs_steps" VALUES(X'01A2D5CFCBB377BEB144E7E9169C2AF4','book','step','done',2,'',1,0,'null',NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,1767225600000000,NULL);
+INSERT INTO "actorjobs_steps" VALUES(X'01A2D5CFCBB377BEB144E7E9169C2AF4','pay','step','failed',3,'',1,1,NULL,'{"name":"Fail","message":"The card was declined.","stack":"Traceback (most recent call last):\n  File \"/app/tests/project/compatibility/releases/jobs.py\", line 107, in record\n    raise aj.Fail(\"The card was declined.\")\nactorjobs.errors.Fail: The card was declined.\n","frames":[{"file":"tests/project/compatibility/releases/jobs.py","line":107,"function":"record","first_line":105,"code":["    async def record(step: str) -> None:","        if step == \"pay\":","            raise aj.Fail(\"The card was declined.\")",""]}],"types":["actorjobs.errors.Fail","actorjobs.errors.FlowControl","actorjobs.errors._Picklable","builtins.Exception","builtins.BaseException"],"is_exhausted":false}',NULL,NULL,NULL,NULL,NULL,1767225600000000,1767225600000000,'raised');
+INSERT INTO "actorjobs_steps" VALUES(X'01A2D5CFCBB377BEB144E7E9169C2AF4','unbook','compensation','done',5,'',1,0,'null',NULL,NULL,NULL,NULL,NULL,NULL,1767225600000000,1767225600000000,NULL);
+CREATE TABLE actorjobs_streams (
+	run_id BLOB CHECK (run_id IS NULL OR (typeof(run_id) = 'blob' AND length(run_id) = 16)) NOT NULL, 
+	last_id INTEGER NOT NULL, 
+	seq INTEGER NOT NULL, 
+	generation INTEGER NOT NULL, 
+	value TEXT NOT NULL, 
+	PRIMARY KEY (run_id, last_id, seq)
+);
+INSERT INTO "actorjobs_streams" VALUES(X'01A2D5CFC7FB798FB0D57982C4139FFF',1,1,1,'[[[null,"","\"first\"",0]],[[null,1,"",0]]]');
+CREATE TABLE actorjobs_waits (
+	run_id BLOB CHECK (run_id IS NULL OR (typeof(run_id) = 'blob' AND length(run_id) = 16)) NOT NULL, 
+	name VARCHAR(255) NOT NULL, 
+	source VARCHAR(100) NOT NULL, 
+	awaited_id BLOB CHECK (awaited_id IS NULL OR (typeof(awaited_id) = 'blob' AND length(awaited_id) = 16)), 
+	state VARCHAR(16) NOT NULL, 
+	PRIMARY KEY (run_id, name, source)
+);
+INSERT INTO "actorjobs_waits" VALUES(X'01A2D5CFC8EB7D2198333263DF444177','wait_for(approval)','approval',NULL,'message');
+CREATE TABLE actorjobs_workers (
+	id VARCHAR(64) NOT NULL, 
+	namespace VARCHAR(64) NOT NULL, 
+	host VARCHAR(255) NOT NULL, 
+	boot_id VARCHAR(64) NOT NULL, 
+	pid INTEGER NOT NULL, 
+	lock_path TEXT, 
+	started_at BIGINT NOT NULL, 
+	last_heartbeat_at BIGINT NOT NULL, 
+	died_at BIGINT, 
+	blocking_run_id BLOB CHECK (blocking_run_id IS NULL OR (typeof(blocking_run_id) = 'blob' AND length(blocking_run_id) = 16)), 
+	loop_lag DOUBLE DEFAULT 0 NOT NULL, 
+	lease DOUBLE DEFAULT 15 NOT NULL, 
+	is_draining BOOLEAN DEFAULT false NOT NULL, 
+	schedules VARCHAR(16), 
+	queues TEXT, 
+	metadata TEXT, 
+	PRIMARY KEY (id)
+);
+INSERT INTO "actorjobs_workers" VALUES('old-worker','default','old-host','old-boot',7983,NULL,1767225600000000,1767225720000000,NULL,NULL,0.0,15.0,0,'e3b0c44298fc1c14',' default paused ','{"jobs":{"echo":1,"append":1,"flaky":1,"stream":1,"order":1,"ledger":1,"insert":1,"summarize":1,"reindex":1,"transfer":1,"trip":1,"render":2},"queues":{"default":10,"paused":10},"startup_errors":{},"unavailable_queues":{},"errors":{},"reports_metrics":false,"schedules":[],"schedules_digest":"e3b0c44298fc1c14","time_zones":"2025b","version":"0.2.0","connections":0,"secret_fields":{},"titles":{},"display_fields":{},"limits":{"account":{"concurrency":1}},"partitions":{"job ledger":"#aa3e5ed9bc25505e","job insert":"#db7bcaf3135b2886","job transfer":"#c1ecdac6a032bdc8"},"held_runs":{},"retention":{"succeeded":604800.0,"dead_lettered":2592000.0,"canceled":604800.0,"expired":604800.0}}');
+CREATE INDEX actorjobs_aliases_run ON actorjobs_aliases (run_id);
+CREATE INDEX actorjobs_audit_log_action ON actorjobs_audit_log (namespace, action, id);
+CREATE INDEX actorjobs_audit_log_at ON actorjobs_audit_log (namespace, at);
+CREATE INDEX actorjobs_audit_log_namespace ON actorjobs_audit_log (namespace, id);
+CREATE INDEX actorjobs_batches_ended ON actorjobs_batches (namespace, state, ended_at);
+CREATE UNIQUE INDEX actorjobs_batches_key ON actorjobs_batches (namespace, "key", tenant, name);
+CREATE INDEX actorjobs_batches_parent ON actorjobs_batches (parent, state);
+CREATE INDEX actorjobs_dependencies_dependent ON actorjobs_dependencies (dependent_id);
+CREATE INDEX actorjobs_events_run ON actorjobs_events (run_id, id);
+CREATE INDEX actorjobs_messages_expires_at ON actorjobs_messages (namespace, expires_at) WHERE expires_at IS NOT NULL;
+CREATE INDEX actorjobs_messages_inbox ON actorjobs_messages (recipient_id, state, name, sent_at, id);
+CREATE INDEX actorjobs_messages_key ON actorjobs_messages (recipient_id, "key") WHERE "key" IS NOT NULL;
+CREATE INDEX actorjobs_messages_run_key ON actorjobs_messages (run_key) WHERE run_key IS NOT NULL;
+CREATE INDEX actorjobs_operations_seen ON actorjobs_operations (namespace, seen_at);
+CREATE INDEX actorjobs_runs_batch ON actorjobs_runs (batch, state, id DESC) WHERE batch IS NOT NULL;
+CREATE INDEX actorjobs_runs_due ON actorjobs_runs (namespace, queue, partition_key, priority, available_at, inserted_at, insert_seq) WHERE state IN ('scheduled', 'queued', 'retrying');
+CREATE INDEX actorjobs_runs_ended ON actorjobs_runs (namespace, retention, state, finished_at) WHERE finished_at IS NOT NULL AND batch IS NULL;
+CREATE INDEX actorjobs_runs_expiring ON actorjobs_runs (namespace, expires_at) WHERE expires_at IS NOT NULL AND state IN ('scheduled', 'queued', 'retrying');
+CREATE UNIQUE INDEX actorjobs_runs_key ON actorjobs_runs (namespace, idempotency_key, tenant, job) WHERE idempotency_key IS NOT NULL;
+CREATE INDEX actorjobs_runs_listed ON actorjobs_runs (namespace, state, id, error_group) WHERE state NOT IN ('queued', 'running', 'succeeded');
+CREATE INDEX actorjobs_runs_order ON actorjobs_runs (namespace, order_key, order_rank, available_at, inserted_at, insert_seq, id) WHERE order_key IS NOT NULL AND finished_at IS NULL;
+CREATE INDEX actorjobs_runs_owned ON actorjobs_runs (claimed_by) WHERE state = 'running';
+CREATE INDEX actorjobs_runs_parent ON actorjobs_runs (parent, id) WHERE parent IS NOT NULL;
+CREATE INDEX actorjobs_runs_poison ON actorjobs_runs (namespace, queue) WHERE lost_attempts >= 2 AND state IN ('scheduled', 'queued', 'retrying');
+CREATE UNIQUE INDEX actorjobs_runs_unique ON actorjobs_runs (namespace, tenant, job, unique_digest) WHERE unique_digest IS NOT NULL;
+CREATE INDEX actorjobs_runs_position ON actorjobs_runs (namespace, order_rank, order_key, order_at, order_inserted_at, insert_seq, id) WHERE order_key IS NOT NULL AND order_at IS NOT NULL;
+CREATE INDEX actorjobs_runs_tenant ON actorjobs_runs (tenant, id) WHERE tenant <> '';
+CREATE INDEX actorjobs_schedules_due ON actorjobs_schedules (namespace, due_at);
+CREATE INDEX actorjobs_waits_awaited ON actorjobs_waits (awaited_id) WHERE awaited_id IS NOT NULL;
+CREATE INDEX actorjobs_waits_state ON actorjobs_waits (state);
+CREATE INDEX actorjobs_workers_namespace ON actorjobs_workers (namespace, started_at);
+COMMIT;

@@ -1,0 +1,176 @@
+"""Run the README's programs, with the code and commands that it shows."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from uuid import uuid4
+
+import aio_pika
+import httpx
+import pytest
+
+import actorjobs as aj
+from actorjobs._brokers.rabbitmq.topology import Topology
+from tests.brokers.topologies import forget
+from tests.project.docs.blocks import blocks_of, inline_code_of
+from tests.store.databases import create_database, drop_database
+from tests.support.ports import free_port
+from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
+from tests.telemetry.support.receiver import Received, Receiver, program, receiving
+
+README = (Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8")
+
+
+@dataclass
+class Process:
+    """A background command and the file that receives its output."""
+
+    popen: subprocess.Popen[bytes]
+    log: Path
+
+    def has_logged(self, text: str) -> bool:
+        assert self.popen.poll() is None, f"{self.popen.args!r} has exited."
+        return text.encode() in self.log.read_bytes()
+
+
+@contextmanager
+def start(command: list[str], directory: Path, environment: dict[str, str]) -> Iterator[Process]:
+    log = directory / f"{command[0]}.log"
+    with (
+        log.open("wb") as output,
+        subprocess.Popen(command, cwd=directory, env=environment, stdout=output, stderr=output) as popen,
+    ):
+        try:
+            yield Process(popen, log)
+        finally:
+            popen.kill()
+            print(log.read_text(encoding="utf-8"))
+
+
+def clean_environment() -> dict[str, str]:
+    return {name: value for name, value in os.environ.items() if not name.startswith(("ACTORJOBS_", "OTEL_"))}
+
+
+async def send_request(curl: list[str], port: int) -> httpx.Response:
+    """Send the request of a curl command, without depending on curl."""
+    _, url, *arguments = curl
+    options = dict(zip(arguments[::2], arguments[1::2], strict=True))
+    name, value = options["-H"].split(": ")
+    url = url.replace("localhost:8000", f"http://127.0.0.1:{port}")
+    async with httpx.AsyncClient(timeout=TIMEOUT_SECONDS, trust_env=False) as client:
+        return await client.post(url, headers={name: value}, content=options["-d"])
+
+
+@asynccontextmanager
+async def run_service(directory: Path, variables: dict[str, str]) -> AsyncIterator[str]:
+    """Follow the README until the worker logs its greeting, and yield the run's ID."""
+    blocks = blocks_of(README)
+    [source] = [block.text for block in blocks if block.file == "shop.py"]
+    [script] = [block.text for block in blocks if "uvicorn shop:app" in block.text]
+    [greeting] = [code for code in inline_code_of(README) if code.startswith("Welcome")]
+    upgrade, serve, work, curl = (shlex.split(line, comments=True) for line in script.splitlines())
+    (directory / "shop.py").write_text(source, encoding="utf-8")
+
+    port = free_port()
+    environment = clean_environment() | variables
+    environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    environment["UVICORN_PORT"] = str(port)
+
+    await asyncio.to_thread(subprocess.check_call, upgrade, cwd=directory, env=environment)
+    with start(serve, directory, environment) as web, start(work, directory, environment) as worker:
+        await until(lambda: web.has_logged("Uvicorn running"))
+        response = await send_request(curl, port)
+        assert response.status_code == 202
+        # The duplicate email rolls back the second dispatch.
+        assert (await send_request(curl, port)).status_code == 500
+        await until(lambda: worker.has_logged(greeting))
+        yield response.json()["run"]
+
+
+async def check_store(runtime: aj.Runtime, run_id: str) -> None:
+    async with runtime.client():
+        run = await runtime.runs.wait(run_id)
+        assert (run.state, run.tenant, run.attempt) == ("succeeded", "acme", 2)
+        assert [run.id for run in (await runtime.runs.list(job="mail:welcome")).runs] == [run_id]
+        await becomes(runtime.schedules.list)
+
+
+async def test_life_of_a_run_and_its_test(tmp_path: Path) -> None:
+    for block in blocks_of(README):
+        if block.file in ("billing.py", "test_billing.py"):
+            (tmp_path / block.file).write_text(block.text, encoding="utf-8")
+
+    def run_python(*arguments: str) -> str:
+        return subprocess.check_output([sys.executable, *arguments], cwd=tmp_path, env=clean_environment(), text=True)
+
+    output = await asyncio.to_thread(run_python, "billing.py")
+    assert sorted(output.splitlines()) == ["paid", "scheduled", "{'card': '4242'} Card blocked"]
+    async with aj.Runtime(store=f"sqlite:///{tmp_path}/actorjobs.db").client() as runtime:
+        runs = await runtime.runs.list(job="charge")
+    assert {run.state: run.attempt for run in runs} == {"canceled": 0, "succeeded": 2}
+    assert "1 passed" in await asyncio.to_thread(run_python, "-m", "pytest")
+
+
+async def test_service_runs_on_sqlite(tmp_path: Path) -> None:
+    async with run_service(tmp_path, {}) as run_id:
+        await check_store(aj.Runtime(store=f"sqlite:///{tmp_path}/actorjobs.db"), run_id)
+
+
+async def test_service_runs_on_postgres_and_rabbitmq(
+    postgres_server: str, rabbitmq_server: str, tmp_path: Path
+) -> None:
+    namespace = f"readme-{uuid4().hex[:12]}"
+    database = await create_database(postgres_server, is_migrated=False)
+    urls = {"postgresql": database, "amqp": rabbitmq_server}
+    variables = {name: urls[scheme] for name, scheme in re.findall(r"^export (\w+)=(\w+)://", README, re.MULTILINE)}
+    try:
+        async with run_service(tmp_path, variables | {"ACTORJOBS_NAMESPACE": namespace}) as run_id:
+            await check_store(aj.Runtime(store=database, namespace=namespace), run_id)
+            await becomes(lambda: has_consumer(rabbitmq_server, Topology(namespace).work_queue("mail")))
+    finally:
+        await forget(rabbitmq_server, namespace, ["mail"])
+        await drop_database(postgres_server, database)
+
+
+async def has_consumer(url: str, name: str) -> bool:
+    async with await aio_pika.connect(url) as connection:
+        channel = await connection.channel()
+        try:
+            queue = await channel.get_queue(name)
+        except aio_pika.exceptions.ChannelNotFoundEntity:
+            return False
+        return bool(queue.declaration_result.consumer_count)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(program() is None, reason="rotel is not installed. It may have no wheel for this platform.")
+@pytest.mark.parametrize("protocol", ["grpc", "http/protobuf"])
+async def test_dispatch_and_attempts_form_one_trace(protocol: str, tmp_path: Path) -> None:
+    endpoint, use_http = (code.split("=") for code in inline_code_of(README) if code.startswith("OTEL_"))
+    assert endpoint[1] == "http://localhost:4317"  # The standard port for gRPC.
+    with receiving(tmp_path) as receiver:
+        variables = {endpoint[0]: receiver.variables(protocol)["OTEL_EXPORTER_OTLP_ENDPOINT"]}
+        if protocol != "grpc":
+            variables[use_http[0]] = use_http[1]
+        variables["OTEL_BSP_SCHEDULE_DELAY"] = "50"  # Don't wait five seconds for each export.
+
+        async with run_service(tmp_path, variables) as run_id:
+            await until(lambda: len(find_spans(receiver, run_id)) >= 3)
+        send, *attempts = sorted(find_spans(receiver, run_id), key=lambda span: span.kind != "PRODUCER")
+
+    assert (send.name, send.service) == ("send mail:welcome", "shop-web")
+    expected = ("process mail:welcome", "shop", send.trace_id, send.span_id)
+    assert [(span.name, span.service, span.trace_id, span.parent_id) for span in attempts] == [expected] * 2
+
+
+def find_spans(receiver: Receiver, run_id: str) -> list[Received]:
+    return [span for span in receiver.spans if run_id in span.attributes.values()]

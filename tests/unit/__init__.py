@@ -1,1 +1,0 @@
-"""Tests without a database, a process or a wall clock."""
