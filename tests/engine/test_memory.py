@@ -382,7 +382,6 @@ APP = """
 
 
 @pytest.mark.long
-@pytest.mark.system
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("name", ["memory:async", "memory:thread"])
 def test_worker_memory_stays_bounded_when_runs_fail(make_runtime: MakeRuntime, tmp_path: Path, name: str) -> None:

@@ -18,7 +18,7 @@ from tests.integrations.serving import TIMEOUT_SECONDS, Served, serving, start_p
 EXAMPLES = Path(__file__).parents[2] / "examples"
 FRAMEWORKS = ("starlette", "fastapi", "aiohttp")
 
-pytestmark = [pytest.mark.system, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(params=FRAMEWORKS)

@@ -16,8 +16,6 @@ ROUNDS = 10
 MIN_QUIET_WINDOWS = 5
 """The number of quiet windows required. Each has 400 requests of each kind."""
 
-pytestmark = pytest.mark.system
-
 
 @pytest.mark.long
 @pytest.mark.parametrize("framework", FRAMEWORKS)
@@ -32,13 +30,13 @@ async def test_every_acknowledged_dispatch_is_stored(framework: str, in_thread: 
         assert (await client.runs.counts()).states[aj.RunState.QUEUED] == acknowledged
 
 
-@pytest.mark.load
+@pytest.mark.extended
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_dispatch_adds_little_p99_latency(framework: str, tmp_path: Path) -> None:
     await assert_low_overhead(framework, f"sqlite:///{tmp_path}/runs.db")
 
 
-@pytest.mark.load
+@pytest.mark.extended
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_postgres_dispatch_adds_little_p99_latency(framework: str, postgres_url: str) -> None:
     await assert_low_overhead(framework, postgres_url)

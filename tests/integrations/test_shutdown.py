@@ -13,8 +13,6 @@ import actorjobs as aj
 from tests.integrations.serving import serving
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.system
-
 
 def is_listening(port: int | None) -> bool:
     with socket.socket() as probe:

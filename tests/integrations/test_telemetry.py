@@ -14,7 +14,6 @@ from tests.telemetry.support.receiver import program, receiving
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 pytestmark = [
-    pytest.mark.system,
     pytest.mark.long,
     pytest.mark.skipif(program() is None, reason="the receiver has no wheel for this platform: pip install rotel"),
 ]

@@ -225,7 +225,6 @@ async def test_retry_in_a_child_adds_no_duplicates_to_its_batch(make_runtime: Ma
 
 
 @pytest.mark.long
-@pytest.mark.system
 async def test_child_can_open_a_client_but_not_pools(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.nested, jobs.echo) as runtime:
         run_id, error_message = await (await jobs.nested.dispatch(runtime.settings.store_url)).result(timeout=60)
@@ -389,7 +388,6 @@ CRASHES = [
 
 
 @pytest.mark.long
-@pytest.mark.system
 @pytest.mark.usefixtures("either_start_method")
 async def test_child_crash_fails_only_its_own_attempt(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.die, jobs.die_sync, jobs.die_twice, jobs.in_worker, queues={"default": 4}) as runtime:
@@ -409,7 +407,6 @@ async def test_child_crash_fails_only_its_own_attempt(make_runtime: MakeRuntime)
 
 
 @pytest.mark.long
-@pytest.mark.system
 @pytest.mark.usefixtures("either_start_method")
 async def test_child_that_closes_its_pipe_fails_the_attempt(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.die, jobs.die_sync, queues={"default": 4}):
@@ -426,7 +423,6 @@ async def test_child_that_closes_its_pipe_fails_the_attempt(make_runtime: MakeRu
 
 
 @pytest.mark.long
-@pytest.mark.system
 async def test_an_idle_child_that_dies_is_replaced(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.pid):
         first = await (await jobs.pid.dispatch()).result(timeout=60)
@@ -452,7 +448,6 @@ async def test_idle_children_exit_the_app_context_and_stop(
 
 
 @pytest.mark.long
-@pytest.mark.system
 @pytest.mark.usefixtures("either_start_method")
 async def test_resource_limits_are_enforced(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.allocate, jobs.tight, jobs.burn_cpu, queues={"default": 4}):
@@ -470,7 +465,6 @@ async def test_resource_limits_are_enforced(make_runtime: MakeRuntime) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.system
 @pytest.mark.parametrize("action", ["memory", "files"])
 async def test_leaking_child_is_recycled_before_an_attempt_fails(make_runtime: MakeRuntime, action: str) -> None:
     async with make_runtime(jobs.leak):
@@ -479,7 +473,6 @@ async def test_leaking_child_is_recycled_before_an_attempt_fails(make_runtime: M
 
 
 @pytest.mark.long
-@pytest.mark.system
 async def test_child_is_recycled_after_the_configured_run_count(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.recycled):
         pids = [await (await jobs.recycled.dispatch()).result(timeout=60) for _ in range(5)]
@@ -599,7 +592,6 @@ async def main():
 
 
 @pytest.mark.long
-@pytest.mark.system
 @pytest.mark.parametrize("invocation", ["path", "module"])
 async def test_handlers_can_be_defined_in_the_main_script(tmp_path: Path, invocation: str) -> None:
     script = tmp_path / "the_script.py"
@@ -617,7 +609,6 @@ async def test_handlers_can_be_defined_in_the_main_script(tmp_path: Path, invoca
 
 
 @pytest.mark.long
-@pytest.mark.system
 async def test_script_without_a_main_guard_fails_to_start_children(tmp_path: Path) -> None:
     script = tmp_path / "open_script.py"
     script.write_text(SCRIPT + "\nasyncio.run(main())\n")
@@ -760,7 +751,6 @@ async def test_unpicklable_middleware_stops_only_a_worker_with_children(
 
 
 @pytest.mark.long
-@pytest.mark.system
 async def test_policy_stays_in_the_worker(make_runtime: MakeRuntime) -> None:
     callers: set[str | None] = set()
 

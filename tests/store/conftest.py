@@ -15,14 +15,15 @@ from tests.store.test_conformance import TestPostgres
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark virtual-clock PostgreSQL tests as repeats unless they advance the clock.
+    """Mark virtual-clock PostgreSQL tests as `extended` unless they advance the clock.
 
     The same tests already run against PostgreSQL's real clock.
     """
     for item in items:
         ignores_time = "travel" not in getattr(item, "fixturenames", [])
-        if getattr(item, "cls", None) is TestPostgres and ignores_time and not item.get_closest_marker("core"):
-            item.add_marker(pytest.mark.repeats)
+        is_virtual_postgres = getattr(item, "cls", None) is TestPostgres
+        if is_virtual_postgres and ignores_time and not item.get_closest_marker("quick_on_mariadb"):
+            item.add_marker(pytest.mark.extended)
 
 
 @pytest.fixture(autouse=True)

@@ -145,7 +145,7 @@ class TestPostgresInRealTime(BesideNeighbor, InRealTime, OnPostgres, StoreSuite,
     pass
 
 
-@pytest.mark.repeats
+@pytest.mark.extended
 @pytest.mark.long
 class TestMariadb(BesideNeighbor, OnMariadb, StoreSuite):
     pass

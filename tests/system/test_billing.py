@@ -55,8 +55,6 @@ DURING_OUTAGE = {
 }
 """The cards of the customers who are billed while the provider is down."""
 
-pytestmark = pytest.mark.system
-
 
 class NoArguments(BaseModel): ...
 

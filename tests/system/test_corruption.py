@@ -192,7 +192,7 @@ on_two_stores = pytest.mark.parametrize(
     [
         ("sqlite", all_columns),
         ("postgres", one_of_each_type),
-        pytest.param("postgres", all_columns, marks=pytest.mark.repeats),
+        pytest.param("postgres", all_columns, marks=pytest.mark.extended),
     ],
     indirect=["system_server"],
 )

@@ -103,7 +103,6 @@ async def test_no_run_is_lost_when_workers_are_killed(system_store_url: str, tmp
     await run_crash_test(system_store_url, EMBEDDED, "default", tmp_path)
 
 
-@pytest.mark.system
 @pytest.mark.parametrize(
     ("seconds", "killers"),
     [pytest.param(3, 0, id="short"), pytest.param(SECONDS, KILLERS, id="full", marks=pytest.mark.long)],

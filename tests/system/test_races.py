@@ -44,7 +44,6 @@ async def dispatch_from_all(processes: list[Process], kind: str) -> list[tuple[s
 
 
 @pytest.mark.long
-@pytest.mark.system
 async def test_concurrent_dispatches_from_many_processes_create_one_run(system_store_url: str) -> None:
     async with AsyncExitStack() as stack:
         processes = [await stack.enter_async_context(start_racer(system_store_url)) for _ in range(PROCESSES)]

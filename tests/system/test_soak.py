@@ -48,7 +48,7 @@ async def restart(fleet: Fleet, rng: random.Random, deadline: float) -> int:
     return count
 
 
-@pytest.mark.soak
+@pytest.mark.extended
 @pytest.mark.timeout(SECONDS + 2 * STALL_TIMEOUT + 120)
 async def test_every_queue_drains_after_long_run_with_restarts(
     postgres_url: str, rabbitmq_server: str, tmp_path: Path

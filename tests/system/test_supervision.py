@@ -112,7 +112,7 @@ async def test_every_component_recovers_from_unexpected_error(sqlite_url: str, m
     await assert_all_components_recover(sqlite_url, monkeypatch)
 
 
-@pytest.mark.repeats  # The errors do not depend on the database.
+@pytest.mark.extended  # The errors do not depend on the database.
 @pytest.mark.long
 async def test_every_component_recovers_on_each_server(any_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     await assert_all_components_recover(any_url, monkeypatch)

@@ -19,7 +19,6 @@ from tests.telemetry.support.prometheus import ROOT, fetch
 from tests.telemetry.support.receiver import Receiver, program, receiving, wait_for_port
 
 pytestmark = [
-    pytest.mark.system,
     pytest.mark.long,
     # CI must have the receiver, so this test fails there instead of being skipped.
     pytest.mark.skipif(

@@ -203,7 +203,6 @@ def test_filter_keeps_explicit_extra_fields() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.system
 @pytest.mark.parametrize("processes", [[], ["--processes", "2"]])
 def test_worker_writes_one_json_object_per_line(tmp_path: Path, processes: list[str]) -> None:
     (tmp_path / "shop.py").write_text(textwrap.dedent(APPLICATION), encoding="utf-8")

@@ -24,7 +24,6 @@ from tests.support.waiting import TIMEOUT_SECONDS
 from tests.telemetry.support.receiver import Received, Receiver, program, receiving, wait_for_port
 
 pytestmark = [
-    pytest.mark.system,
     pytest.mark.long,
     # CI must have the receiver, so these tests fail there instead of being skipped.
     pytest.mark.skipif(

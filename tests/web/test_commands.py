@@ -28,7 +28,6 @@ send().then((first) => send().then((second) => console.log(JSON.stringify([first
 
 
 @pytest.mark.long
-@pytest.mark.system
 def test_clients_in_other_languages_can_dispatch_a_run(shell: Shell, cli: Cli) -> None:
     dashboard = shell.start("dashboard", "--app", "shop:runtime", "--no-token", "--port", "0")
     assert dashboard.stdout is not None
@@ -49,7 +48,6 @@ def test_clients_in_other_languages_can_dispatch_a_run(shell: Shell, cli: Cli) -
 
 
 @pytest.mark.long
-@pytest.mark.system
 def test_stops_cleanly_while_a_page_is_open(shell: Shell, cli: Cli) -> None:
     dashboard = shell.start("dashboard", "--app", "shop:runtime", "--no-token", "--port", "0")
     assert dashboard.stdout is not None
@@ -63,7 +61,6 @@ def test_stops_cleanly_while_a_page_is_open(shell: Shell, cli: Cli) -> None:
     assert (dashboard.wait(60), dashboard.stdout.read()) == (0, "")
 
 
-@pytest.mark.system
 @pytest.mark.long
 def test_root_path_works_whether_or_not_the_proxy_strips_it(shell: Shell) -> None:
     dashboard = shell.start(
@@ -80,7 +77,6 @@ def test_root_path_works_whether_or_not_the_proxy_strips_it(shell: Shell) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.system
 def test_printed_url_signs_the_user_in(shell: Shell) -> None:
     dashboard = shell.start("dashboard", "--app", "shop:runtime", "--port", "0")
     assert dashboard.stdout is not None

@@ -95,7 +95,6 @@ def start_sleeping(cli: Cli, seconds: float) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.system
 def test_change_restarts_the_worker_and_a_signal_stops_it(reloading: ReloadingWorker) -> None:
     first = reloading.child()
     reloading.add_queue("fresh")
@@ -114,7 +113,6 @@ def test_change_restarts_the_worker_and_a_signal_stops_it(reloading: ReloadingWo
 
 
 @pytest.mark.long
-@pytest.mark.system
 def test_syntax_error_is_shown_until_the_next_change(reloading: ReloadingWorker) -> None:
     reloading.app.write_text("def broken(:\n", encoding="utf-8")
     reloading.wait_for("actorjobs: Failed to import 'shop': SyntaxError")
@@ -126,7 +124,6 @@ def test_syntax_error_is_shown_until_the_next_change(reloading: ReloadingWorker)
 
 
 @pytest.mark.long
-@pytest.mark.system
 def test_signal_while_the_worker_is_down_exits_with_its_status(reloading: ReloadingWorker) -> None:
     reloading.app.write_text("import nothing_of_that_name\n", encoding="utf-8")
     reloading.wait_for("Worker exited with status 2;")
@@ -135,7 +132,6 @@ def test_signal_while_the_worker_is_down_exits_with_its_status(reloading: Reload
 
 
 @pytest.mark.long
-@pytest.mark.system
 def test_reload_waits_for_runs_and_picks_up_later_changes(cli: Cli, reloading: ReloadingWorker) -> None:
     Path("hold").touch()
     run = start_sleeping(cli, 1)
@@ -150,7 +146,6 @@ def test_reload_waits_for_runs_and_picks_up_later_changes(cli: Cli, reloading: R
 
 
 @pytest.mark.long
-@pytest.mark.system
 def test_first_signal_during_a_reload_is_graceful(cli: Cli, reloading: ReloadingWorker) -> None:
     Path("hold").touch()
     run = start_sleeping(cli, 1)
@@ -164,7 +159,6 @@ def test_first_signal_during_a_reload_is_graceful(cli: Cli, reloading: Reloading
 
 
 @pytest.mark.long
-@pytest.mark.system
 def test_second_signal_forces_a_stop(cli: Cli, reloading: ReloadingWorker) -> None:
     run = start_sleeping(cli, 60)
     reloading.signal(signal.SIGINT)
@@ -174,7 +168,6 @@ def test_second_signal_forces_a_stop(cli: Cli, reloading: ReloadingWorker) -> No
     assert cli.json("runs", "show", run)["run"]["state"] == "queued"
 
 
-@pytest.mark.system
 @pytest.mark.long
 def test_worker_does_not_outlive_its_parent(reloading: ReloadingWorker) -> None:
     child = reloading.child()
@@ -183,7 +176,6 @@ def test_worker_does_not_outlive_its_parent(reloading: ReloadingWorker) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.system
 def test_detects_a_change_with_the_same_mtime_and_size(reloading: ReloadingWorker) -> None:
     reloading.add_queue("abc")
     reloading.wait_for("Worker started: queues=abc,emails,slow store=")

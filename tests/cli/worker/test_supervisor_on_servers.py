@@ -59,7 +59,6 @@ def runs(cli: Cli, state: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.long
-@pytest.mark.system
 def test_both_processes_execute_runs_and_drain_on_sigterm(server_shell: Shell, cli: Cli) -> None:
     parent = server_shell.start("worker", "--processes", "2")
     try:

@@ -27,7 +27,7 @@ WORKER = ("actorjobs", "worker", f"{APP}:runtime")
 BLOCKED_MIGRATION = """SELECT 1 FROM pg_stat_activity
   WHERE datname = current_database() AND wait_event_type = 'Lock' AND query LIKE 'ALTER TABLE%'"""
 
-pytestmark = [pytest.mark.long, pytest.mark.system]
+pytestmark = pytest.mark.long
 
 
 class Deployment:

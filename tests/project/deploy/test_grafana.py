@@ -110,7 +110,6 @@ def is_match(condition: str, fields: dict[str, str]) -> bool:
 
 
 @pytest.mark.long
-@pytest.mark.system
 async def test_a_worker_exports_everything_that_the_searches_select(tmp_path: Path) -> None:
     shell = Shell(tmp_path)
     with receiving(tmp_path) as receiver:
@@ -175,7 +174,6 @@ def test_tables_link_spans_to_traces_and_runs(evaluate: Evaluate) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.system
 def test_web_dashboard_of_the_stack_links_to_grafana(tmp_path: Path) -> None:
     service = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]["dashboard"]
     command = [argument.replace("/etc", str(DEPLOY)) for argument in service["command"]]

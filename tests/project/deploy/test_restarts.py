@@ -92,7 +92,6 @@ class Service:
 
 @pytest.mark.slow
 @requires_linux
-@pytest.mark.system
 async def test_restarted_unit_takes_over_and_deletes_other_temporary_files(tmp_path: Path) -> None:
     store = f"sqlite:///{tmp_path}/actorjobs.db"
     service = Service(tmp_path)
@@ -112,7 +111,6 @@ async def test_restarted_unit_takes_over_and_deletes_other_temporary_files(tmp_p
 
 
 @requires_linux
-@pytest.mark.system
 @pytest.mark.long
 async def test_supervised_worker_takes_over(tmp_path: Path) -> None:
     store = f"sqlite:///{tmp_path}/actorjobs.db"

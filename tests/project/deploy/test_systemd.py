@@ -167,7 +167,7 @@ def notifications(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[No
         yield NotifySocket(receiver)
 
 
-pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="systemd requires Linux")]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="systemd requires Linux")
 
 
 @pytest.mark.slow

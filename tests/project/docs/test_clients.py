@@ -52,7 +52,6 @@ def clients(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return install_node_example(CLIENTS, tmp_path_factory.mktemp("clients"))
 
 
-@pytest.mark.system
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("command", "scheme", "has_tenant"),
@@ -81,7 +80,6 @@ async def test_client_publishes_a_job(
     assert run.idempotency_key == (None if command == "mqtt.js" else "welcome-ada")
 
 
-@pytest.mark.system
 @pytest.mark.long
 @pytest.mark.skipif(IS_NEWEST, reason="RabbitMQ 4 always converts application properties.")
 async def test_unconverted_application_properties_are_rejected(node: Node, clients: Path, sqlite_url: str) -> None:

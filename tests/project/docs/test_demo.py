@@ -24,7 +24,7 @@ from tests.support.ports import free_port
 from tests.support.waiting import becomes, until
 from tests.telemetry.support.receiver import program, receiving
 
-pytestmark = [pytest.mark.system, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ from tests.support.waiting import answered, becomes
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
-pytestmark = [pytest.mark.system, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 @dataclass(frozen=True)

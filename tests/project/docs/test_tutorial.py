@@ -24,7 +24,6 @@ SHOP = ROOT / "examples" / "shop"
 TIMEOUT_SECONDS = 300.0
 
 
-@pytest.mark.system
 @pytest.mark.long  # Keeps this module in one process, because the tutorial uses fixed ports.
 def test_every_step_works(tmp_path: Path) -> None:
     perform("docs/tutorial", tmp_path, seconds=290)
@@ -59,7 +58,6 @@ def commands() -> dict[str, list[str]]:
     }
 
 
-@pytest.mark.system
 @pytest.mark.long
 def test_the_deployed_shop_handles_an_order(empty_database: str, tmp_path: Path) -> None:
     """Run the containers' commands as local processes."""

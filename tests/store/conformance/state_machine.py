@@ -373,7 +373,7 @@ class Matching(StoreFixtures):
         async with opening(sqlite_url) as open_reference:
             yield open_reference, open_store
 
-    @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.repeats) for seed in range(1, 6))])
+    @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, 6))])
     async def test_random_operations_match_sqlite(
         self, openers: Openers, namespace: str, clock: Clock, travel: Travel, seed: int
     ) -> None:

@@ -204,7 +204,7 @@ async def with_one_message(node: Node) -> str:
     return name
 
 
-@pytest.mark.faults
+@pytest.mark.extended
 async def test_killed_node_keeps_its_data_and_url(node: Node) -> None:
     queue = await with_one_message(node)
     url = node.url
@@ -218,7 +218,7 @@ async def test_killed_node_keeps_its_data_and_url(node: Node) -> None:
     assert await messages_in(node, queue) == 1
 
 
-@pytest.mark.faults
+@pytest.mark.extended
 async def test_stopped_node_starts_again(node: Node) -> None:
     queue = await with_one_message(node)
     await node.stop()
@@ -227,7 +227,7 @@ async def test_stopped_node_starts_again(node: Node) -> None:
     assert await messages_in(node, queue) == 1
 
 
-@pytest.mark.faults
+@pytest.mark.extended
 async def test_wiped_node_loses_its_queues(node: Node) -> None:
     queue = await with_one_message(node)
     await node.wipe()
@@ -235,7 +235,7 @@ async def test_wiped_node_loses_its_queues(node: Node) -> None:
         await messages_in(node, queue)
 
 
-@pytest.mark.faults
+@pytest.mark.extended
 async def test_paused_node_responds_after_resume(node: Node) -> None:
     async with channel_to(node.url) as channel:
         node.pause()
@@ -246,7 +246,7 @@ async def test_paused_node_responds_after_resume(node: Node) -> None:
         await asyncio.wait_for(declaring, 60)
 
 
-@pytest.mark.faults
+@pytest.mark.extended
 async def test_alarm_blocks_publishers(node: Node) -> None:
     async with channel_to(node.url) as channel:
         queue = await channel.declare_queue(exclusive=True)
@@ -258,7 +258,7 @@ async def test_alarm_blocks_publishers(node: Node) -> None:
         await asyncio.wait_for(publishing, 60)
 
 
-@pytest.mark.faults
+@pytest.mark.extended
 @pytest.mark.skipif(IS_NEWEST, reason="RabbitMQ 4.3 has none on classic queues")
 async def test_consumer_timeout_closes_the_channel(node: Node) -> None:
     await node.set_consumer_timeout(1000)
@@ -274,14 +274,14 @@ async def test_consumer_timeout_closes_the_channel(node: Node) -> None:
         await node.set_consumer_timeout(1_800_000)
 
 
-@pytest.mark.faults
+@pytest.mark.extended
 async def test_failed_command_raises_with_its_output(node: Node) -> None:
     assert await node.eval("1 + 1.") == "2"
     with pytest.raises(NodeError, match="no_such_command"):
         await node.ctl("no_such_command")
 
 
-@pytest.mark.faults
+@pytest.mark.extended
 async def test_separate_nodes_are_independent(node: Node, tmp_path: Path) -> None:
     async with Node(tmp_path / "other") as other:
         assert other.name == node.name
@@ -303,7 +303,7 @@ async def with_quorum_queue(cluster: Cluster) -> str:
     return name
 
 
-@pytest.mark.faults
+@pytest.mark.extended
 async def test_nodes_form_a_cluster(cluster: Cluster) -> None:
     queue = await with_quorum_queue(cluster)
     for node in cluster.nodes:
@@ -313,9 +313,9 @@ async def test_nodes_form_a_cluster(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize(
-    "fault", [pytest.param(Node.kill, id="killed"), pytest.param(Node.pause, id="paused", marks=pytest.mark.faults)]
+    "fault", [pytest.param(Node.kill, id="killed"), pytest.param(Node.pause, id="paused", marks=pytest.mark.extended)]
 )
-@pytest.mark.faults
+@pytest.mark.extended
 async def test_another_node_leads_when_the_leader_is_gone(cluster: Cluster, fault: Callable[[Node], None]) -> None:
     queue = await with_quorum_queue(cluster)
     leader = await cluster.leader_of(queue)
@@ -338,7 +338,7 @@ async def test_another_node_leads_when_the_leader_is_gone(cluster: Cluster, faul
     await becomes(can_publish, within=60)
 
 
-@pytest.mark.faults
+@pytest.mark.extended
 async def test_isolated_node_accepts_clients_but_loses_leadership(cluster: Cluster) -> None:
     queue = await with_quorum_queue(cluster)
     isolated = await cluster.leader_of(queue)
@@ -358,7 +358,7 @@ async def test_isolated_node_accepts_clients_but_loses_leadership(cluster: Clust
     assert await messages_in(isolated, queue) >= 2
 
 
-@pytest.mark.faults
+@pytest.mark.extended
 async def test_without_pauses_a_node_temporarily(cluster: Cluster) -> None:
     with cluster.without(cluster.nodes[2]):
         assert cluster.nodes[2].is_paused

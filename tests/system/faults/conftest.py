@@ -1,6 +1,6 @@
 """Test benches on the shared servers and on private RabbitMQ nodes.
 
-The tests marked `faults` take several minutes in total, so they run only when `-m`
+The tests marked `extended` take several minutes in total, so they run only when `-m`
 selects that marker (`make faults`).
 """
 

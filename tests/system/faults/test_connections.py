@@ -26,7 +26,7 @@ async def break_connections(proxy: Proxy, fault: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "fault", ["reset", *(pytest.param(fault, marks=pytest.mark.faults) for fault in ("black hole", "half-open"))]
+    "fault", ["reset", *(pytest.param(fault, marks=pytest.mark.extended) for fault in ("black hole", "half-open"))]
 )
 async def test_jobs_continue_while_connections_break(bench: Bench, proxy: Proxy, fault: str) -> None:
     worker = await bench.worker(concurrency=20, broker=proxy.url)
@@ -42,7 +42,7 @@ async def test_jobs_continue_while_connections_break(bench: Bench, proxy: Proxy,
     assert not canceled_run_ids(bench.effects())
 
 
-@pytest.mark.parametrize("seconds", [3, pytest.param(40, marks=pytest.mark.faults)])
+@pytest.mark.parametrize("seconds", [3, pytest.param(40, marks=pytest.mark.extended)])
 async def test_jobs_start_while_rabbitmq_rejects_connections(bench: Bench, proxy: Proxy, seconds: int) -> None:
     worker = await bench.worker(broker=proxy.url)
     proxy.refuse()
@@ -59,7 +59,7 @@ async def test_jobs_start_while_rabbitmq_rejects_connections(bench: Bench, proxy
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seconds", [3, pytest.param(45, marks=pytest.mark.faults)])
+@pytest.mark.parametrize("seconds", [3, pytest.param(45, marks=pytest.mark.extended)])
 async def test_run_that_blocks_event_loop_is_settled_once(bench: Bench, seconds: int) -> None:
     """45 seconds exceeds RabbitMQ's heartbeat timeout."""
     await bench.process(FAULTS_CONCURRENCY="4")

@@ -62,7 +62,7 @@ def patch_target(call: str) -> tuple[Any, str]:
     "call",
     [
         *("basic_consume", "basic_publish", "basic_ack"),
-        *(pytest.param(call, marks=pytest.mark.faults) for call in ("connect", "channel", *CHANNEL_CALLS)),
+        *(pytest.param(call, marks=pytest.mark.extended) for call in ("connect", "channel", *CHANNEL_CALLS)),
     ],
 )
 async def test_spurious_cancellation_costs_only_a_connection(

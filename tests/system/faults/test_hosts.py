@@ -23,8 +23,7 @@ from tests.system.faults.app import Work
 from tests.system.faults.bench import ON_OTHER_HOST, Bench, becomes, canceled_run_ids, kill_process, until
 
 pytestmark = [
-    pytest.mark.faults,
-    pytest.mark.system,
+    pytest.mark.extended,
     pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="network namespaces need root and ip"),
 ]
 

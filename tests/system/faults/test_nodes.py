@@ -17,7 +17,7 @@ from tests.support.rabbitmq.nodes import Cluster, Node
 from tests.system.faults.app import Work
 from tests.system.faults.bench import Bench, canceled_run_ids
 
-pytestmark = pytest.mark.faults
+pytestmark = pytest.mark.extended
 
 
 @pytest.mark.parametrize("fault", ["killed", "wiped"])

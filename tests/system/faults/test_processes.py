@@ -14,8 +14,6 @@ import actorjobs as aj
 from tests.system.faults.app import Work
 from tests.system.faults.bench import ON_OTHER_HOST, ROOT, Bench, until
 
-pytestmark = pytest.mark.system
-
 KILL_POINTS = ("claim_due:after:1", "settle:before:1", "settle:after:1", "_publish:after:1")
 
 
@@ -33,7 +31,10 @@ async def test_no_run_is_lost_when_worker_dies_at_any_point(bench: Bench) -> Non
 
 @pytest.mark.parametrize(
     "kill_point",
-    ["insert:after:3", *(pytest.param(f"_publish:{when}:1", marks=pytest.mark.faults) for when in ("before", "after"))],
+    [
+        "insert:after:3",
+        *(pytest.param(f"_publish:{when}:1", marks=pytest.mark.extended) for when in ("before", "after")),
+    ],
 )
 async def test_no_run_is_lost_when_client_dies_at_any_point(bench: Bench, kill_point: str) -> None:
     """Every confirmed dispatch is performed. The interrupted dispatch is atomic."""
@@ -56,7 +57,7 @@ async def test_no_run_is_lost_when_client_dies_at_any_point(bench: Bench, kill_p
     await bench.check_history(max_attempts=1)
 
 
-@pytest.mark.faults
+@pytest.mark.extended
 @pytest.mark.skipif(os.geteuid() != 0, reason="setting a hostname requires root")
 async def test_frozen_worker_is_fenced_when_it_resumes(bench: Bench) -> None:
     first = await bench.process(*ON_OTHER_HOST)
@@ -91,7 +92,7 @@ async def test_frozen_worker_is_fenced_when_it_resumes(bench: Bench) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("offset", ["3600", pytest.param("-3600", marks=pytest.mark.faults)])
+@pytest.mark.parametrize("offset", ["3600", pytest.param("-3600", marks=pytest.mark.extended)])
 async def test_skewed_clock_starts_no_run_early(bench: Bench, offset: str) -> None:
     await bench.process(FAULTS_CLOCK=offset)
     runs = [await bench.dispatch(delay=delay) for delay in (0.0, 0.5, 2.0)]
@@ -104,7 +105,7 @@ async def test_skewed_clock_starts_no_run_early(bench: Bench, offset: str) -> No
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("signals", [pytest.param(1, marks=pytest.mark.faults), 2])
+@pytest.mark.parametrize("signals", [pytest.param(1, marks=pytest.mark.extended), 2])
 async def test_shutdown_under_load_loses_no_run(bench: Bench, signals: int) -> None:
     """No failure is counted, even when a second signal forces an immediate exit."""
     first = await bench.process()

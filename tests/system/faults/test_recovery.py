@@ -13,7 +13,7 @@ from tests.system.faults import app
 from tests.system.faults.app import Work
 from tests.system.faults.bench import TIMEOUT, Bench, becomes, until
 
-pytestmark = [pytest.mark.system, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 async def test_run_is_not_charged_when_a_draining_worker_is_killed(bench: Bench) -> None:

@@ -30,7 +30,7 @@ async def wait_for_heartbeat(bench: Bench) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fault", [pytest.param("reset", marks=pytest.mark.faults), "black hole"])
+@pytest.mark.parametrize("fault", [pytest.param("reset", marks=pytest.mark.extended), "black hole"])
 async def test_six_second_outage_costs_no_attempt(bench: Bench, store_proxy: Proxy, fault: str) -> None:
     """Handlers keep running, and their outcomes are recorded after the outage."""
     await bench.worker(concurrency=10, store=store_proxy.url)
@@ -53,7 +53,7 @@ async def test_six_second_outage_costs_no_attempt(bench: Bench, store_proxy: Pro
     assert not canceled_run_ids(bench.effects())
 
 
-@pytest.mark.faults
+@pytest.mark.extended
 async def test_long_outage_interrupts_runs_without_losing_them(bench: Bench, store_proxy: Proxy) -> None:
     await bench.worker(concurrency=10, store=store_proxy.url)
     long = [await bench.dispatch(Work(seconds=25)) for _ in range(5)]

@@ -30,7 +30,7 @@ from tests.telemetry.metrics.test_dashboards import NAMES, RULES, expand_variabl
 from tests.telemetry.support import fleet, promql
 from tests.telemetry.support.prometheus import ROOT, Programs, Prometheus, running_prometheus, running_victoriametrics
 
-pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.server("victoriametrics")]
+pytestmark = [pytest.mark.long, pytest.mark.server("victoriametrics")]
 
 WAIT_SECONDS = 400
 UNEXERCISED = {"actorjobs_settles_stale_total", "actorjobs_leases_lost_total", "actorjobs_observations_dropped_total"}

@@ -17,8 +17,6 @@ from tests.brokers.pools import quick
 from tests.support.rabbitmq.nodes import IS_NEWEST, USER, Node, at_vhost
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
-pytestmark = pytest.mark.hosted
-
 PAGE = Path(__file__).parents[4] / "docs" / "production" / "rabbitmq.md"
 NEWEST_ONLY = pytest.mark.skipif(not IS_NEWEST, reason="RabbitMQ 3.10 does not have this limit")
 

@@ -24,8 +24,6 @@ from tests.support.ports import free_port
 from tests.support.rabbitmq.nodes import USER, Node
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
-pytestmark = pytest.mark.hosted
-
 ROOT = Path(__file__).parents[4]
 COMPONENT = "broker policy on queue work"
 TTL = {"message-ttl": 100}

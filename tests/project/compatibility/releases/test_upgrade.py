@@ -31,7 +31,7 @@ APP = upgrade_app.__name__
 WORKER = ("actorjobs", "worker", f"{APP}:runtime")
 
 
-pytestmark = [pytest.mark.long, pytest.mark.system]
+pytestmark = pytest.mark.long
 
 
 @dataclass
