@@ -155,7 +155,7 @@ class BrokerSuite:
             yield runtime
 
     @pytest.mark.slow
-    @pytest.mark.quick_on_mariadb
+    @pytest.mark.quick_everywhere
     async def test_run_dispatched_by_another_process_is_performed_once(
         self, serve: Open, client: Runtime, seen: Seen
     ) -> None:
@@ -177,7 +177,7 @@ class BrokerSuite:
             await handle.result(timeout=60)
         assert seen.max_running == 3
 
-    @pytest.mark.quick_on_mariadb
+    @pytest.mark.quick_everywhere
     async def test_failures_are_retried_no_earlier_than_their_backoff(
         self, serve: Open, client: Runtime, seen: Seen
     ) -> None:

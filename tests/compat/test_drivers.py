@@ -32,7 +32,7 @@ def test_sqlalchemy_has_the_overridden_methods() -> None:
     assert hasattr(PGDialect_asyncpg, "_backslash_escapes")
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_transport(any_url: str) -> None:
     url = make_url(any_url)
     driver = "postgresql+asyncpg" if url.drivername.startswith("postgres") else "mysql+asyncmy"

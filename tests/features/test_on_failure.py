@@ -53,7 +53,7 @@ async def wait_for_callback(runtime: aj.Runtime, run_id: str) -> aj.types.Run:
     return await runtime.runs.wait(callback.id, TIMEOUT_SECONDS)
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 @pytest.mark.parametrize("encryption", [None, aj.Keys(aj.Keys.generate())], ids=["plain", "encrypted"])
 async def test_callback_reads_the_failed_run(every_url: str, encryption: aj.Keys | None) -> None:
     options = {"encryption": encryption, "policy": aj.TenantIsolation()}

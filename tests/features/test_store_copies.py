@@ -110,7 +110,7 @@ async def test_verified_engine_that_connects_to_a_copy_is_refused(databases: tup
     assert await count_runs(databases[1]) == 0
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_transaction_on_a_copy_is_refused_on_mysql(mariadb_server: str) -> None:
     original, copy = [await create_database(mariadb_server) for _ in range(2)]
     try:

@@ -22,7 +22,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         ignores_time = "travel" not in getattr(item, "fixturenames", [])
         is_virtual_postgres = getattr(item, "cls", None) is TestPostgres
-        if is_virtual_postgres and ignores_time and not item.get_closest_marker("quick_on_mariadb"):
+        if is_virtual_postgres and ignores_time and not item.get_closest_marker("quick_everywhere"):
             item.add_marker(pytest.mark.extended)
 
 

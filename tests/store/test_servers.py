@@ -191,7 +191,7 @@ async def empty_url(any_server: str) -> AsyncGenerator[str]:
     await drop_database(any_server, url)
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_empty_database_is_outdated_until_upgraded(stores: Stores, empty_url: str) -> None:
     store = await stores.made(empty_url)
     assert await store.schema_version() is None
@@ -395,7 +395,7 @@ async def _deadlocks(admin: AsyncEngine) -> int:
         return int((await connection.execute(query)).scalar_one())
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_concurrent_settles_all_complete(stores: Stores, any_url: str, admin: AsyncEngine) -> None:
     """Settle the same runs in different orders, with claims and sweeps, for at least two seconds."""
     open_stores = [await stores.opened(any_url) for _ in range(3)]
@@ -462,7 +462,7 @@ async def test_concurrent_keyed_inserts_all_complete(stores: Stores, any_url: st
 # --- Lost connections ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_connections_lost_in_use_are_replaced(store: Store, admin: AsyncEngine) -> None:
     stopped = asyncio.Event()
     outages: list[StoreUnavailable] = []

@@ -237,7 +237,7 @@ IS_BLOCKED = """
 """
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_unsent_dispatch_reports_that_nothing_was_dispatched(any_url: str) -> None:
     async with Proxy(any_url) as proxy, aj.Runtime(store=proxy.url, jobs=[work]).client() as runtime:
         proxy.refuse()

@@ -31,7 +31,7 @@ async def test_declaration_is_idempotent(connection: Connection, topology: Topol
     assert await declarer.verify(connection, ["work"]) == []
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_declaration_takes_few_round_trips(
     connection: Connection, topology: Topology, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -40,7 +40,7 @@ async def current_user(runtime: aj.Runtime) -> str:
         return str(await connection.scalar(text("SELECT current_user"))).partition("@")[0]
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_worker_survives_database_rotation(
     any_url: str, secret: Path, supply: Supply, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -102,7 +102,7 @@ async def test_every_connection_assumes_the_role(postgres_url: str) -> None:
             await account.execute(f'DROP ROLE "{role}"')
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 @pytest.mark.parametrize("processes", ["1", pytest.param("2", marks=pytest.mark.long)])
 async def test_worker_survives_rotation(any_url: str, tmp_path: Path, processes: str) -> None:
     token = tmp_path / "token"

@@ -101,7 +101,7 @@ def test_upstream_task_backend_tests(tmp_path: Path, upstream_tests: Path) -> No
     )
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 @pytest.mark.timeout(400)  # This runs three test modules.
 def test_tasks_views_and_test_helpers_on_a_server(server_url: str) -> None:
     run_cases(server_url, "task_cases", "view_cases", "helper_cases")

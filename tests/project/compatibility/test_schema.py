@@ -44,7 +44,7 @@ def schema_server(request: pytest.FixtureRequest) -> str:
     return "sqlite" if request.param == "sqlite" else require_server_url(request.param)
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_migrations_create_the_declared_tables(schema_server: str) -> None:
     migrated = await build_schema(schema_server, upgrade)
     declared = await build_schema(schema_server, partial(create_declared, tables.metadata))

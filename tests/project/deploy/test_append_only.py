@@ -49,7 +49,7 @@ async def test_audit_log_is_append_only_on_postgres(database: Database) -> None:
         assert (await browser.post("/signout")).status_code == 401
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_audit_log_is_append_only_on_mariadb_and_mysql(restricted_url: str, mariadb_url: str) -> None:
     await check_append_only(restricted_url, owner_url=mariadb_url)
 

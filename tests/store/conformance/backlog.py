@@ -22,7 +22,7 @@ class Counting(StoreFixtures):
         await accepted(foreign, envelope())
         assert await store.queues.backlog() == Backlog()
 
-    @pytest.mark.quick_on_mariadb
+    @pytest.mark.quick_everywhere
     async def test_backlog_counts_runs_by_queue_and_state(self, store: Store, travel: Travel) -> None:
         await store.queues.declare(["idle"])
         for state in RunState:
@@ -41,7 +41,7 @@ class Counting(StoreFixtures):
             QUEUE: QueueCounts(ready=2, oldest_age=20.0, scheduled=1),
         }
 
-    @pytest.mark.quick_on_mariadb
+    @pytest.mark.quick_everywhere
     async def test_ready_count_covers_all_queues_priorities_and_partitions(self, store: Store, foreign: Store) -> None:
         await store.queues.declare(["idle", QUEUE])
         await accepted(foreign, envelope())

@@ -62,7 +62,7 @@ class Leasing(StoreFixtures):
             await travel(1)
         assert [info.id for info in await store.workers.list()] == ["c", "a", "b"]
 
-    @pytest.mark.quick_on_mariadb
+    @pytest.mark.quick_everywhere
     async def test_heartbeat_renews_lease(self, store: Store, travel: Travel, clock: Clock) -> None:
         registered_at = await store.workers.register(worker())
         await travel(5)
@@ -96,7 +96,7 @@ class Leasing(StoreFixtures):
             heartbeats.append((await store.workers.list())[0].last_heartbeat_at)
         assert all(before != after for before, after in itertools.pairwise(heartbeats))
 
-    @pytest.mark.quick_on_mariadb
+    @pytest.mark.quick_everywhere
     async def test_worker_without_new_heartbeat_is_declared_dead_once(self, store: Store, peer: Store) -> None:
         for owner in ("silent", "beating", "also-silent", "not-checked"):
             await store.workers.register(worker(owner))
@@ -173,7 +173,7 @@ class Leasing(StoreFixtures):
 
     # Lost runs
 
-    @pytest.mark.quick_on_mariadb
+    @pytest.mark.quick_everywhere
     async def test_runs_of_dead_workers_are_lost(self, store: Store, peer: Store, foreign: Store) -> None:
         await store.workers.register(worker())
         await store.workers.register(worker("worker-2"))
@@ -214,7 +214,7 @@ class Leasing(StoreFixtures):
         assert list(await store.attempts.lost(10)) == [replace(claim, payload="null")]
         assert (claim.failures, claim.lost_attempts, claim.max_attempts) == (1, 1, 7)
 
-    @pytest.mark.quick_on_mariadb
+    @pytest.mark.quick_everywhere
     async def test_concurrent_rescues_rescue_each_run_once(self, store: Store, peer: Store) -> None:
         claims = [await taken(store, "gone") for _ in range(8)]
 
@@ -229,7 +229,7 @@ class Leasing(StoreFixtures):
             assert len(await store.runs.attempts(claim.run_id)) == 1
         assert list(await store.attempts.lost(100)) == []
 
-    @pytest.mark.quick_on_mariadb
+    @pytest.mark.quick_everywhere
     async def test_zombie_is_rejected_after_rescue(self, store: Store, peer: Store) -> None:
         claim = await taken(store, "gone")
         await settle(peer, *map(lost_settlement, await peer.attempts.lost(100)))

@@ -71,7 +71,7 @@ class ControllingQueues(StoreFixtures):
         }
         assert [queue.name for queue in await store.queues.list()] == sorted(counts)
 
-    @pytest.mark.quick_on_mariadb
+    @pytest.mark.quick_everywhere
     async def test_poll_returns_queue_settings_and_cancel_requests(
         self, store: Store, peer: Store, foreign: Store
     ) -> None:

@@ -37,7 +37,7 @@ class Transactions(StoreFixtures):
             await store.dispatches.insert_all([envelope()], NoTransaction())
         assert len(await store.runs.list(EVERYTHING, limit=10, cursor=None)) == 0
 
-    @pytest.mark.quick_on_mariadb
+    @pytest.mark.quick_everywhere
     async def test_run_is_visible_after_caller_commits(self, store: Store, peer: Store) -> None:
         for kind, begin in self.transactions(store).items():
             async with begin() as transaction:
@@ -52,7 +52,7 @@ class Transactions(StoreFixtures):
             ]
             assert len(await take(peer, queue=kind)) == 2
 
-    @pytest.mark.quick_on_mariadb
+    @pytest.mark.quick_everywhere
     async def test_rollback_discards_runs(self, store: Store, peer: Store) -> None:
         for kind, begin in self.transactions(store).items():
             async with begin() as transaction:
@@ -60,7 +60,7 @@ class Transactions(StoreFixtures):
                 await transaction.rollback()
             assert len(await peer.runs.list(EVERYTHING, limit=10, cursor=None)) == 0, kind
 
-    @pytest.mark.quick_on_mariadb
+    @pytest.mark.quick_everywhere
     async def test_failed_group_frees_no_key(self, store: Store) -> None:
         await accepted(store, envelope(idempotency_key="taken"))
         for kind, begin in self.transactions(store).items():

@@ -73,7 +73,7 @@ async def test_index_of_a_migration_is_built_after_the_commit(url: str, tmp_path
         assert await connection.scalar(text(query))
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_build_blocks_no_write_and_survives_an_interruption(url: str) -> None:
     engine = await drop_indexes(url)
     async with engine.begin() as slow_writer:

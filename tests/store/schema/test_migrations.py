@@ -96,7 +96,7 @@ def test_migration_does_not_disturb_a_migration_of_the_application(tmp_path: Pat
         assert op.get_context() is own
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_upgrade_can_be_reverted(
     empty_urls: list[str], stores: Stores, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

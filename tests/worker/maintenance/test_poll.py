@@ -82,7 +82,7 @@ async def single(customer: int) -> None: ...
 async def hourly() -> None: ...
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_poll_reports_when_limits_admit_a_run(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("actorjobs._store.sql.scan_cursor.SLOW_SECONDS", math.inf)
     request = ClaimRequest(queue="quick", jobs={"poll:single": 1, "poll:hourly": 1}, limit=1000, partitioned=True)

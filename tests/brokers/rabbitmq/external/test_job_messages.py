@@ -70,7 +70,7 @@ async def limited(payload: Address, ctx: aj.JobContext[Any]) -> str:
     return payload.city
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_messages_become_runs_on_each_database(broker: Broker, any_url: str) -> None:
     async with await aio_pika.connect(broker.url) as connection:
         exchange = (await connection.channel()).default_exchange

@@ -65,7 +65,7 @@ def without_retry_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recorder, "RETRY_DELAY", 0)
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_payload_of_an_unknown_job_keeps_its_aliased_fields(broker: Broker, any_url: str) -> None:
     async with broker.runtime(store=any_url, dispatch_middleware=[add_tag]) as worker:
         await broker.publish("external:cleanup", {"dryRun": True})
@@ -117,7 +117,7 @@ async def test_run_id_of_another_tenant_is_rejected(broker: Broker) -> None:
 async def store(value: Any) -> None: ...
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 @pytest.mark.parametrize("identity", ["run ID", "message ID", "both"])
 async def test_repeated_id_is_dropped_only_with_the_same_payload(broker: Broker, any_url: str, identity: str) -> None:
     """The messages arrive together, so they share a group commit."""
@@ -134,7 +134,7 @@ async def test_repeated_id_is_dropped_only_with_the_same_payload(broker: Broker,
     assert all("different payload" in get_headers(message)["actorjobs-rejection-reason"] for message in rejected)
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 @pytest.mark.parametrize("header", ["actorjobs-run-id", "actorjobs-idempotency-key"])
 async def test_duplicates_are_compared_as_they_were_sent(broker: Broker, any_url: str, header: str) -> None:
     async def capitalize(envelope: aj.Envelope, call_next: aj.types.DispatchNext) -> aj.types.Accepted:
@@ -229,7 +229,7 @@ async def test_store_that_recovers_after_each_try_rejects_nothing(
         assert [run.result for run in await wait_until_finished(worker, 1)] == ["a"]
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 @pytest.mark.parametrize("waiter", ["commit", "middleware"])
 async def test_job_waits_while_the_runs_table_is_locked(
     broker: Broker, any_url: str, monkeypatch: pytest.MonkeyPatch, waiter: str

@@ -26,7 +26,7 @@ _references: dict[str, list[str]] = {}
 """The answers of each program on SQLite without `tx=`, which the tests of all databases share."""
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 @pytest.mark.parametrize("seed", SAMPLE)
 async def test_sample_of_programs_agrees(any_database: str, sqlite_url: str, seed: int) -> None:
     await _check(generate(seed), any_database, sqlite_url)

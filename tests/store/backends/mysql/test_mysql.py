@@ -96,7 +96,7 @@ async def empty_url(mariadb_server: str) -> AsyncGenerator[str]:
     await drop_database(mariadb_server, url)
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_interrupted_migration_is_completed_by_next_one(stores: Stores, empty_url: str) -> None:
     """DDL commits immediately, so a crash can leave a partial schema without a version."""
     store = await stores.made(empty_url)
@@ -117,7 +117,7 @@ async def test_interrupted_migration_is_completed_by_next_one(stores: Stores, em
     assert await store.workers.list() == []
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_concurrent_migrations_apply_once(stores: Stores, empty_url: str) -> None:
     open_stores = [await stores.made(empty_url) for _ in range(4)]
     await asyncio.gather(*(store.migrate() for store in open_stores))
@@ -341,7 +341,7 @@ async def test_uncommitted_claim_hides_no_runs_from_newer_workers(store: Store, 
     assert [claim.run_id for claim in await take(store)] == [supported]
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 @pytest.mark.parametrize("isolation", [None, "READ COMMITTED", "REPEATABLE READ"])
 @pytest.mark.parametrize(
     "rule", [Unique(), Unique(on_conflict="replace"), Unique(while_="queued")], ids=["return", "replace", "queued"]
@@ -388,7 +388,7 @@ async def test_transaction_with_old_snapshot_takes_freed_key(
     assert not result.existing
 
 
-@pytest.mark.quick_on_mariadb
+@pytest.mark.quick_everywhere
 async def test_deadlock_is_retried(store: Store, admin: AsyncEngine) -> None:
     """Another transaction locks the rows in reverse order. It is larger, so the store's is rolled back."""
     ids = sorted(await accepted(store, *(envelope() for _ in range(2))))

@@ -15,7 +15,7 @@ from tests.store.conformance.support import JOB, QUEUE, StoreFixtures, Travel, b
 
 
 class Reconciling(StoreFixtures):
-    @pytest.mark.quick_on_mariadb
+    @pytest.mark.quick_everywhere
     async def test_only_due_runs_of_the_queue_are_startable(self, store: Store, foreign: Store) -> None:
         for state in RunState:
             run = await brought_to(store, state)
@@ -63,7 +63,7 @@ class Reconciling(StoreFixtures):
         await travel(30)
         assert await store.depth.count_startable(QUEUE) == 5
 
-    @pytest.mark.quick_on_mariadb
+    @pytest.mark.quick_everywhere
     async def test_due_runs_are_listed_with_their_next_attempt(self, store: Store, foreign: Store) -> None:
         retried = await taken(store, queue=QUEUE, priority=0)
         await end(store, retried, Outcome.FAILED)
@@ -78,7 +78,7 @@ class Reconciling(StoreFixtures):
         ]
         assert list(await store.depth.list_due(QUEUE, offset=1, limit=1)) == due[1:2]
 
-    @pytest.mark.quick_on_mariadb
+    @pytest.mark.quick_everywhere
     async def test_reconciler_lease_has_one_holder(self, store: Store, peer: Store, foreign: Store) -> None:
         for client in (store, foreign):
             await client.queues.declare([QUEUE, "other"])
