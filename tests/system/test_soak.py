@@ -1,4 +1,4 @@
-"""Run every kind of waiting job for 30 minutes while workers restart (`make soak`).
+"""Run every kind of waiting job for 30 minutes while workers restart.
 
 The jobs are unique, debounced, limited, batched and scheduled. At the end, every queue
 must still be processed and no run may be left waiting.

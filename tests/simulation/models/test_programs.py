@@ -1,7 +1,7 @@
 """Check that random programs do the same work in actorjobs as in the reference.
 
-The work is compared after each line and at the end. `make model` runs more programs and
-prints a minimal failing program.
+The work is compared after each line and at the end. Set `ACTORJOBS_PROGRAMS` to run more
+programs, as in docs/dev/releasing.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Test benches on the shared servers and on private RabbitMQ nodes.
 
 The tests marked `extended` take several minutes in total, so they run only when `-m`
-selects that marker (`make faults`).
+selects that marker. The command is in docs/dev/releasing.md.
 """
 
 from __future__ import annotations
