@@ -12,8 +12,8 @@ import aio_pika
 import pytest
 
 import actorjobs as aj
-from tests.brokers.rabbitmq.external.support import open_broker, wait_until_finished
 from tests.project.docs.test_publishers import EXAMPLES, install_node_example
+from tests.runtime.external.support import open_broker, wait_until_finished
 from tests.support.ports import free_port
 from tests.support.rabbitmq.conftest import started
 from tests.support.rabbitmq.nodes import IS_NEWEST, Node

@@ -13,6 +13,7 @@ from actorjobs._worker.recovery.lease import Lease
 @pytest.fixture(autouse=True)
 def private_lock_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setenv("TMPDIR", str(tmp_path))  # For subprocesses.
 
 
 @pytest.fixture

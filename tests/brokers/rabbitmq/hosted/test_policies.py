@@ -19,7 +19,7 @@ from actorjobs._brokers.rabbitmq import Topology, cleanup, confirms, connect_fir
 from actorjobs._brokers.rabbitmq.cleanup import scan_rejected
 from actorjobs._brokers.rabbitmq.notifications import parse_notification
 from tests.brokers.pools import notifier_of, wait
-from tests.brokers.rabbitmq.external.support import Broker, echo, open_broker, wait_until_recorded
+from tests.runtime.external.support import Broker, echo, open_broker, wait_until_recorded
 from tests.support.ports import free_port
 from tests.support.rabbitmq.nodes import USER, Node
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
@@ -180,7 +180,7 @@ async def test_worker_process_stays_ready(broker: Broker, set_policy: SetPolicy)
     await set_policy(TTL)
     port = free_port()
     environment = os.environ | {"ACTORJOBS_STORE_URL": broker.store, "ACTORJOBS_BROKER_URL": broker.url}
-    command = ("-m", "actorjobs", "worker", "tests.brokers.rabbitmq.external.app:runtime", "--health-port", str(port))
+    command = ("-m", "actorjobs", "worker", "tests.runtime.external.app:runtime", "--health-port", str(port))
     async with broker.runtime().client() as client, httpx.AsyncClient(timeout=TIMEOUT_SECONDS, trust_env=False) as http:
         await dispatch(client, 5)
         await broker.wait_for_depth(broker.rejected, 5)

@@ -18,7 +18,7 @@ import actorjobs as aj
 from actorjobs._brokers.rabbitmq import Topology
 from actorjobs._jobs.subscriptions import is_pattern, matches_topic
 from tests.brokers.pools import notifier_of
-from tests.brokers.rabbitmq.external.support import Broker, echo, get_headers, wait_until_finished, wait_until_recorded
+from tests.runtime.external.support import Broker, echo, get_headers, wait_until_finished, wait_until_recorded
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
 BODY = b'{"text": "a"}'

@@ -15,8 +15,8 @@ import pytest
 
 import actorjobs as aj
 from tests.brokers.pools import notifier_of, wait
-from tests.brokers.rabbitmq.external.app import count
-from tests.brokers.rabbitmq.external.support import (
+from tests.runtime.external.app import count
+from tests.runtime.external.support import (
     SECRET,
     Broker,
     echo,
@@ -33,7 +33,7 @@ from tests.support.waiting import TIMEOUT_SECONDS, answered, becomes, until
 
 __all__ = ["cluster", "cluster_of_module", "node", "node_of_module"]
 
-ROOT = Path(__file__).parents[4]
+ROOT = Path(__file__).parents[3]
 
 
 @asynccontextmanager
@@ -41,7 +41,7 @@ async def worker_process(broker: Broker, store: str, log: Path) -> AsyncGenerato
     """Run a worker process during the block, then send it SIGKILL."""
     settings = {"STORE_URL": store, "BROKER_URL": broker.url, "NAMESPACE": broker.namespace}
     environment = os.environ | {f"ACTORJOBS_{name}": value for name, value in settings.items()}
-    command = (sys.executable, "-m", "actorjobs", "worker", "tests.brokers.rabbitmq.external.app:runtime")
+    command = (sys.executable, "-m", "actorjobs", "worker", "tests.runtime.external.app:runtime")
     with log.open("ab") as output:
         process = await asyncio.create_subprocess_exec(
             *command, env=environment, cwd=ROOT, stdout=output, stderr=output

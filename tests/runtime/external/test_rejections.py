@@ -11,7 +11,7 @@ from pamqp.commands import Basic
 from actorjobs._brokers.rabbitmq.confirms import ConfirmedPublisher
 from actorjobs.errors import BrokerUnavailable
 from tests.brokers.pools import notifier_of
-from tests.brokers.rabbitmq.external.support import SECRET, Broker, get_headers, wait_until_finished
+from tests.runtime.external.support import SECRET, Broker, get_headers, wait_until_finished
 from tests.support.waiting import until
 
 ECHO = "external:echo"

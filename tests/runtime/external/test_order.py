@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 import actorjobs as aj
-from tests.brokers.rabbitmq.external.support import Broker
+from tests.runtime.external.support import Broker
 from tests.support.waiting import until
 
 COUNT = 120

@@ -26,7 +26,9 @@ from actorjobs._brokers.rabbitmq.connection import Connection
 from actorjobs.integrations.aiohttp import cleanup_ctx, tenant_middleware, trace_middleware
 from actorjobs.integrations.fastapi import within_tenant
 from actorjobs.integrations.starlette import TenantMiddleware, TraceMiddleware, lifespan
-from tests.brokers.rabbitmq.external.support import (
+from tests.brokers.rabbitmq.test_session import with_password
+from tests.integrations.test_asgi import TRACE, TRACEPARENT, make_client
+from tests.runtime.external.support import (
     SECRET,
     Broker,
     Login,
@@ -35,8 +37,6 @@ from tests.brokers.rabbitmq.external.support import (
     wait_until_finished,
     wait_until_recorded,
 )
-from tests.brokers.rabbitmq.test_session import with_password
-from tests.integrations.test_asgi import TRACE, TRACEPARENT, make_client
 from tests.support.imports import find_imports
 from tests.support.rabbitmq.proxy import Proxy
 from tests.support.waiting import until

@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs._codec import MAX_SIZE
-from tests.brokers.rabbitmq.external.support import Broker, wait_until_finished
+from tests.runtime.external.support import Broker, wait_until_finished
 
 
 class Point(BaseModel):

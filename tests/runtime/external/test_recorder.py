@@ -21,7 +21,7 @@ from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._runtime.external import recorder
 from actorjobs._store.engine.dispatches import Dispatches
 from tests.brokers.pools import notifier_of, wait
-from tests.brokers.rabbitmq.external.support import Broker, get_headers, wait_until_finished, wait_until_recorded
+from tests.runtime.external.support import Broker, get_headers, wait_until_finished, wait_until_recorded
 from tests.store.databases import lock_runs_table
 from tests.support.rabbitmq.proxy import Proxy
 from tests.support.waiting import TIMEOUT_SECONDS, until

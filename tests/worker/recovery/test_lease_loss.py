@@ -189,10 +189,7 @@ async def test_only_the_lock_file_of_a_dead_worker_is_deleted(store: Store, tmp_
         alive.release()
 
 
-async def test_follower_detects_a_dead_worker_on_its_host(
-    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))  # A failed test run may have left the lock file.
+async def test_follower_detects_a_dead_worker_on_its_host(store: Store) -> None:
     lease = Lease(clock=aj.SystemClock())
     lock_file = lock_directory() / "tests-owner-6.lock"
     lease._rank = 3

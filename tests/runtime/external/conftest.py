@@ -6,10 +6,10 @@ from uuid import uuid4
 
 import pytest
 
-pytest.register_assert_rewrite("tests.brokers.rabbitmq.external.support")
+pytest.register_assert_rewrite("tests.runtime.external.support")
 
-from tests.brokers.rabbitmq.external.support import Broker, open_broker  # noqa: E402
 from tests.brokers.topologies import forget  # noqa: E402
+from tests.runtime.external.support import Broker, open_broker  # noqa: E402
 
 
 @pytest.fixture(scope="module")
@@ -27,3 +27,11 @@ async def broker(rabbitmq_server: str, shared_namespace: str, sqlite_url: str) -
         yield broker
         await broker.channel.queue_delete(broker.work)
         await broker.channel.queue_delete(broker.rejected)
+
+
+@pytest.fixture
+async def neighbor(broker: Broker) -> AsyncGenerator[Broker]:
+    """Yield another namespace on the same server and store."""
+    name = f"external-{uuid4().hex[:12]}"
+    yield Broker(broker.url, name, broker.channel, broker.store)
+    await forget(broker.url, name)

@@ -22,8 +22,8 @@ from actorjobs.web._auth.scope import Scope
 from actorjobs.web._cache import QueryCache
 from actorjobs.web._data import Queries
 from tests.brokers.pools import notifier_of, wait
-from tests.brokers.rabbitmq.external.support import SECRET, Broker, echo, wait_until_finished, wait_until_recorded
 from tests.features.test_job_identity import Release
+from tests.runtime.external.support import SECRET, Broker, echo, wait_until_finished, wait_until_recorded
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 from tests.telemetry.support.measured import Measured
 
@@ -185,8 +185,7 @@ async def test_message_id_deduplicates_after_the_run_has_finished(broker: Broker
     assert first.state is (aj.RunState.DEAD_LETTERED if text == "fail" else aj.RunState.SUCCEEDED)
 
 
-async def test_message_id_is_scoped_to_the_job_tenant_and_namespace(broker: Broker, namespace: str) -> None:
-    neighbor = Broker(broker.url, namespace, broker.channel, broker.store)
+async def test_message_id_is_scoped_to_the_job_tenant_and_namespace(broker: Broker, neighbor: Broker) -> None:
     async with broker.runtime(letter) as worker, neighbor.runtime() as other:
         await broker.publish(ECHO, {"text": "a"}, message_id="same")
         await broker.publish(ECHO, {"text": "b"}, message_id="same", headers={"tenant": "acme"})
