@@ -21,9 +21,10 @@ from actorjobs._model.run import After, RunState, new_id
 from actorjobs._store.durable.inbox import Message
 from actorjobs._store.records import UnblockResult
 from actorjobs._store.schema.columns import Serial, UtcDateTime
-from actorjobs._store.schema.tables import WAITING_FOR_RUN, identity, metadata, runs, steps, streams, waits
+from actorjobs._store.schema.tables import WAITING_FOR_RUN, aliases, identity, metadata, runs, steps, streams, waits
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock, SystemClock, VirtualClock
+from actorjobs.errors import RunNotFound
 from tests.store.conformance import OpenStore, StoreSuite
 from tests.store.conformance.features.schedules import put, schedule
 from tests.store.conformance.support import OWNER, QUEUE, accepted, brought_to, envelope, take, worker
@@ -68,6 +69,7 @@ async def populate(store: Store) -> None:
         entry = Entry("wait", "wait")._asdict()
         await connection.execute(insert(steps).values(**entry, run_id=parent, attempt=1, at=LONG_AGO))
         await connection.execute(insert(streams).values(run_id=child, last_id=0, seq=1, generation=0, value="[[],[]]"))
+        await connection.execute(insert(aliases).values(id=new_id(), run_id=child))
         for table, rows in (await connection.run_sync(read_rows)).items():
             if not rows:
                 await connection.execute(insert(table).values(filler_row(table)))
@@ -157,6 +159,9 @@ async def test_ids_of_another_namespace_are_not_found(every_url: str) -> None:
         batch = await neighbor.batches.open(new_id(), "import", tenant="acme")
         [member] = await accepted(neighbor, envelope(batch=batch, tenant="acme"))
         await neighbor.sessions.begin("digest", "ann", "token-mac", timedelta(days=1))
+        alias = new_id()
+        async with neighbor.engine.begin() as connection:
+            await connection.execute(insert(aliases).values(id=alias, run_id=member))
 
         await store.sessions.end("digest")
         await store.batches.set_callbacks(batch, {"then": [envelope()]})
@@ -166,3 +171,6 @@ async def test_ids_of_another_namespace_are_not_found(every_url: str) -> None:
         assert await store.batches.tenants([batch]) == {}
         assert await store.batches.find_for_replays([member]) == [None]
         assert not (await store.batches.flow(batch, 10)).runs
+        assert await neighbor.runs.resolve([alias]) == [await neighbor.runs.get(member)]
+        [missing] = await store.runs.resolve([alias])
+        assert isinstance(missing, RunNotFound)
