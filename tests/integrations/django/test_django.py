@@ -63,6 +63,7 @@ def run_cases(url: str, *modules: str, **environment: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(400)  # This runs four test modules.
 def test_jobs(tmp_path: Path) -> None:
     run_cases(f"sqlite:///{tmp_path}/django.db", "job_cases", "durable_cases", "transaction_cases", "view_cases")
 
