@@ -6,10 +6,8 @@ from uuid import uuid4
 
 import pytest
 
-pytest.register_assert_rewrite("tests.runtime.external.support")
-
-from tests.brokers.topologies import forget  # noqa: E402
-from tests.runtime.external.support import Broker, open_broker  # noqa: E402
+from tests.brokers.topologies import forget
+from tests.runtime.external.support import Broker, open_broker
 
 
 @pytest.fixture(scope="module")
