@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -107,9 +108,15 @@ async def app(tmp_path: Path, sqlite_url: str) -> AsyncIterator[App]:
     async with aj.Runtime(store=sqlite_url, jobs=JOBS).client() as runtime:
         app = App(directory, runtime)
         yield app
+    children = [child for process in app.processes for child in children_of(process.pid)]
     for process in app.processes:
         process.kill()
         process.wait()
+    # A supervisor's workers would otherwise write to the store while it is being deleted.
+    for child in children:
+        with suppress(ProcessLookupError):
+            os.kill(child, signal.SIGKILL)
+    await until(lambda: not any(map(is_alive, children)))
 
 
 def parent_of(pid: int) -> int:
