@@ -9,11 +9,12 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Mapping
-from pathlib import Path
 
 import pytest
 
-PACKAGE = Path(__file__).parents[2] / "actorjobs"
+from tests.support import ROOT
+
+PACKAGE = ROOT / "actorjobs"
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_fields", "_make", "_replace", "_value_"}
 """Public names of the standard library that start with an underscore."""

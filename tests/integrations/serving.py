@@ -14,6 +14,7 @@ from typing import Any
 
 import httpx
 
+from tests.support import ROOT
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_SECONDS
 
@@ -70,7 +71,7 @@ async def start_python(command: list[str], directory: Path, variables: Mapping[s
         sys.executable,
         *("-W", "error", *command),
         cwd=directory,
-        env=inherited | {"PYTHONPATH": str(Path(__file__).parents[2]), **variables},
+        env=inherited | {"PYTHONPATH": str(ROOT), **variables},
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
     )

@@ -14,8 +14,9 @@ import pytest
 
 import actorjobs as aj
 from tests.integrations.serving import TIMEOUT_SECONDS, Served, serving, start_python
+from tests.support import ROOT
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+EXAMPLES = ROOT / "examples"
 FRAMEWORKS = ("starlette", "fastapi", "aiohttp")
 
 pytestmark = pytest.mark.long

@@ -22,6 +22,7 @@ from actorjobs._jobs.dispatch.routing import dispatching_everywhere_through
 from actorjobs.integrations.flask import ActorJobs
 from actorjobs.testing import InlineDispatcher, RecordingDispatcher
 from tests.integrations.flask_factory import jobs, wsgi
+from tests.support import ROOT
 from tests.support.waiting import TIMEOUT_SECONDS
 
 TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"
@@ -135,7 +136,7 @@ async def check_gunicorn(url: str, worker: str, **variables: str) -> None:
         server = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "gunicorn", "--preload", "-w2", "--threads=4", "-k", worker, "--timeout=0"),
             *("-b", f"fd://{listener.fileno()}", "tests.integrations.flask_app:app"),
-            cwd=Path(__file__).parents[2],
+            cwd=ROOT,
             env=os.environ | {"STORE_URL": url} | variables,
             pass_fds=[listener.fileno()],
             stdout=subprocess.PIPE,

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from tests.integrations.serving import serving
+from tests.support import ROOT
 from tests.telemetry.support.receiver import program, receiving
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+EXAMPLES = ROOT / "examples"
 
 pytestmark = [
     pytest.mark.long,

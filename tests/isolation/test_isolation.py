@@ -31,10 +31,9 @@ from tests.conftest import MakeRuntime
 from tests.features.test_batches import ended
 from tests.isolation import isolated_jobs as jobs
 from tests.isolation.isolated_jobs import CustomError, Services, Work
+from tests.support import ROOT
 from tests.support.processes import children_of, is_alive
 from tests.support.waiting import until
-
-ROOT = Path(__file__).parents[2]
 
 unrelated_children: set[int] = set()
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import runpy
 from itertools import product
-from pathlib import Path
 
 import pytest
 
@@ -25,8 +24,9 @@ from actorjobs._model.lifecycle import (
 from actorjobs._model.poison import POISON_THRESHOLD
 from actorjobs._model.run import ErrorInfo, Outcome, RunState, Transition
 from actorjobs.errors import RunStateConflict
+from tests.support import ROOT
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = ROOT / "docs"
 
 
 def test_the_diagram_is_not_stale() -> None:

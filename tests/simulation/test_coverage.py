@@ -6,7 +6,6 @@ import inspect
 import re
 from collections.abc import Callable, Iterable
 from functools import wraps
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,6 +18,7 @@ from tests.simulation.features import CHANGES, KINDS
 from tests.simulation.invariants import INVARIANTS
 from tests.simulation.scenarios import generate, parse_scenario
 from tests.simulation.world import simulate
+from tests.support import ROOT
 
 NOT_SIMULATED = {
     "Affects only how a run is displayed, found, or traced.": "title display_fields tags meta trace",
@@ -94,5 +94,5 @@ def test_seeds_use_every_kind_change_and_action() -> None:
 
 
 def test_every_invariant_is_published() -> None:
-    page = (Path(__file__).parents[2] / "docs/explanation/guarantees.md").read_text()
+    page = (ROOT / "docs/explanation/guarantees.md").read_text()
     assert sorted(re.findall(r"^\| \*\*(\w+)\*\*", page.lower(), re.MULTILINE)) == sorted(INVARIANTS)

@@ -13,10 +13,11 @@ from pathlib import Path
 
 import httpx
 
+from tests.support import ROOT
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_SECONDS
 
-INSTALLED = Path(__file__).parents[2] / ".services" / "seaweedfs" / "bin"
+INSTALLED = ROOT / ".services" / "seaweedfs" / "bin"
 NO_SEAWEEDFS = "SeaweedFS is not installed. Run scripts/seaweedfs, then try again."
 
 

@@ -26,10 +26,11 @@ import actorjobs as aj
 from tests.brokers.topologies import forget
 from tests.integrations.serving import serving
 from tests.store.databases import create_database, drop_database
+from tests.support import ROOT
 from tests.support.waiting import polling, until
 from tests.system.support.fleet import Fleet, Worker, choose_seed
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+EXAMPLES = ROOT / "examples"
 IMPORT_PATH = {"PYTHONPATH": str(EXAMPLES)}
 CHARGE = "billing:charge"
 DUNNING = "billing:collect"

@@ -13,9 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import ROOT
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_SECONDS, polling, until
-from tests.telemetry.support.prometheus import ROOT, fetch
+from tests.telemetry.support.prometheus import fetch
 from tests.telemetry.support.receiver import Receiver, program, receiving, wait_for_port
 
 pytestmark = [

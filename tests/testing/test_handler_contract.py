@@ -21,7 +21,8 @@ import actorjobs as aj
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._model.retry import to_timeout
 from actorjobs.testing import InlineDispatcher
-from tests.integrations.django.test_django import ROOT, manage
+from tests.integrations.django.test_django import manage
+from tests.support import ROOT
 from tests.support.waiting import TIMEOUT_SECONDS, until
 from tests.testing.handler_kinds import Work, select_shard
 

@@ -16,7 +16,6 @@ from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
-from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -30,6 +29,7 @@ from actorjobs._jobs.dispatch.request import ArgsDispatchable
 from actorjobs.errors import ActorJobsError
 from actorjobs.web import Dashboard, User
 from tests.brokers.topologies import forget
+from tests.support import ROOT
 from tests.support.waiting import TIMEOUT_SECONDS
 
 Name = Enum("Name", {"OTHER": "other"}, type=str)
@@ -303,4 +303,4 @@ def test_django(sqlite_url: str) -> None:
         f"import asyncio, django.conf; django.conf.settings.configure(**{settings}); django.setup();"
         f"from {__name__} import check; asyncio.run(check('django', {sqlite_url!r}))"
     )
-    subprocess.run([sys.executable, "-c", script], cwd=Path(__file__).parents[2], check=True)
+    subprocess.run([sys.executable, "-c", script], cwd=ROOT, check=True)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-from pathlib import Path
 
 import httpx
 import pytest
 
 from tests.cli.conftest import Cli, Shell, cli, shell
 from tests.cli.test_cli import wait_for
+from tests.support import ROOT
 from tests.support.waiting import TIMEOUT_SECONDS
 
 __all__ = ["cli", "shell"]
@@ -36,7 +36,7 @@ def test_clients_in_other_languages_can_dispatch_a_run(shell: Shell, cli: Cli) -
     command = ["node", "--eval", DISPATCH, url[0], "welcome-ada@example.org"]
     first, second = json.loads(subprocess.run(command, capture_output=True, text=True, check=True, timeout=300).stdout)
     assert (second["id"], second["existing"]) == (first["id"], True)
-    example = Path(__file__).parents[2] / "examples" / "dispatch_by_http.sh"
+    example = ROOT / "examples" / "dispatch_by_http.sh"
     by_curl = subprocess.run([example, url[0], "ada@example.org"], capture_output=True, check=True, timeout=300)
     assert json.loads(by_curl.stdout)["id"] == first["id"]
     assert shell("worker", "--burst").returncode == 0

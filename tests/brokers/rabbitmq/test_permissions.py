@@ -22,10 +22,11 @@ from actorjobs._model.claims import NextAttempt
 from actorjobs._model.run import Outcome, RunState
 from actorjobs.errors import TopologyMismatch
 from tests.brokers.pools import Latch, notifier_of, quick, wait
+from tests.support import ROOT
 from tests.support.rabbitmq.nodes import USER, Node, NodeError, at_vhost, has_programs
 from tests.support.waiting import becomes, until
 
-DEPLOY = Path(__file__).parents[3] / "deploy"
+DEPLOY = ROOT / "deploy"
 DEFINITIONS = DEPLOY / "rabbitmq-definitions.json"
 USERS = ("actorjobs-admin", "actorjobs-worker", "actorjobs-client", "actorjobs-producer", "actorjobs-operator")
 PASSWORD = "a-password"

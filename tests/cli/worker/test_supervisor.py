@@ -7,12 +7,12 @@ import signal
 import subprocess
 import sys
 import textwrap
-from pathlib import Path
 
 import pytest
 
 from tests.cli.conftest import Cli, Shell
 from tests.cli.test_cli import children_of, wait_for
+from tests.support import ROOT
 
 pytestmark = pytest.mark.long
 
@@ -217,7 +217,7 @@ def test_forked_processes_have_independent_random_numbers() -> None:
     """
     result = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(script)],
-        cwd=Path(__file__).parents[3],
+        cwd=ROOT,
         capture_output=True,
         text=True,
         check=True,

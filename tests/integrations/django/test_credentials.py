@@ -19,6 +19,7 @@ from actorjobs._store.backends.registry import open_database
 from actorjobs._support.clock import SystemClock
 from actorjobs.integrations.django._server_url import build_server_url
 from tests.features.credentials.accounts import SECRET, Account, steady_load
+from tests.support import ROOT
 from tests.support.waiting import until
 
 
@@ -115,7 +116,7 @@ async def test_worker_survives_rotation(any_url: str, tmp_path: Path, processes:
                 env=os.environ
                 | {"DATABASE_URL": account.url, "TOKEN_FILE": str(token)}
                 | {"DJANGO_SETTINGS_MODULE": f"{__package__}.token_backend.settings"},
-                cwd=Path(__file__).parents[3],
+                cwd=ROOT,
                 stderr=output,
             )
         try:

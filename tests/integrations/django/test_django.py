@@ -16,9 +16,9 @@ import pytest
 
 import actorjobs as aj
 from tests.store.databases import UNRELEASED_SCHEMA_ERROR, create_database, create_unreleased_file, drop_database
+from tests.support import ROOT
 
 HERE = __package__
-ROOT = Path(__file__).parents[3]
 needs_tasks = pytest.mark.skipif(django.VERSION < (6, 0), reason="django.tasks came with Django 6, for Python 3.12")
 
 

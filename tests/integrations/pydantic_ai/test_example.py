@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from tests.integrations.serving import serving
+from tests.support import ROOT
 from tests.support.waiting import TIMEOUT_SECONDS
 
-ROOT = Path(__file__).parents[3]
 COMMAND = ["-m", "support_agent.web"]
 VARIABLES = {"MODEL": "test", "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'examples'}"}
 

@@ -24,8 +24,8 @@ from actorjobs.web._api.endpoints import ENDPOINTS, PREFIX
 from actorjobs.web._api.openapi import build_document
 from tests.project.compatibility.command_line import describe_command
 from tests.project.compatibility.public_api import Package
+from tests.support import ROOT
 
-ROOT = Path(__file__).parents[3]
 SNAPSHOTS = Path(__file__).with_name("snapshots")
 PUBLISHED_AT = datetime(2027, 1, 31, 9, tzinfo=UTC)
 FIXED_FIELDS = {

@@ -19,9 +19,9 @@ from actorjobs._store.schema.tables import HEAD
 from tests.project.compatibility.next_release import NEXT, build_next_release
 from tests.project.compatibility.rolling_app import record, workflow
 from tests.store.databases import create_database, drop_database
+from tests.support import ROOT
 from tests.support.waiting import TIMEOUT_SECONDS, becomes
 
-ROOT = Path(__file__).parents[3]
 APP = "tests.project.compatibility.rolling_app"
 WORKER = ("actorjobs", "worker", f"{APP}:runtime")
 BLOCKED_MIGRATION = """SELECT 1 FROM pg_stat_activity

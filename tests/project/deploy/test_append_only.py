@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncGenerator
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import httpx
 import pytest
@@ -19,11 +18,12 @@ from actorjobs.web import Dashboard, Tokens, User
 from tests.project.deploy.test_postgres_roles import PASSWORD, Database, database, flaky
 from tests.store.conformance.retention import purge
 from tests.store.databases import admin_engine
+from tests.support import ROOT
 from tests.support.waiting import becomes
 
 __all__ = ["database"]
 
-GRANTS = (Path(__file__).parents[3] / "deploy" / "mysql-grants.sql").read_text(encoding="utf-8")
+GRANTS = (ROOT / "deploy" / "mysql-grants.sql").read_text(encoding="utf-8")
 TOKEN = "token-of-ann-0123"
 
 

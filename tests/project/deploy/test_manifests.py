@@ -16,9 +16,9 @@ import yaml
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq import Topology
 from actorjobs.web._api.endpoints import ENDPOINTS, PREFIX
+from tests.support import ROOT
 from tests.telemetry.support.prometheus import Programs
 
-ROOT = Path(__file__).parents[3]
 DEPLOY = ROOT / "deploy"
 COMPOSE = DEPLOY / "compose.yaml"
 KEDA = DEPLOY / "kubernetes" / "keda.yaml"

@@ -23,10 +23,10 @@ from tests.features.test_batches import ended
 from tests.features.test_deferred_runs import dispatch_in_transaction, list_waiting, save
 from tests.project.deploy.test_restarts import documented
 from tests.store.databases import admin_engine, create_database, drop_database
+from tests.support import ROOT
 from tests.system.replication.support import fetch_value
 from tests.system.support.postgres import PostgresServer
 
-ROOT = Path(__file__).parents[3]
 SQL = (ROOT / "deploy" / "postgres-roles.sql").read_text(encoding="utf-8")
 ROLES = ("owner", "worker", "client", "reader")
 PASSWORD = "a-password"

@@ -10,12 +10,13 @@ import yaml
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq import Declarer, Topology, connect_first, parse_broker_url
 from actorjobs._brokers.rabbitmq.connection import call_driver
+from tests.support import ROOT
 from tests.support.ports import free_port
 from tests.support.rabbitmq.nodes import Node, has_programs
 from tests.support.waiting import until
 from tests.telemetry.support.prometheus import Programs, Prometheus, running_prometheus
 
-PROMETHEUS = Path(__file__).parents[3] / "deploy" / "prometheus"
+PROMETHEUS = ROOT / "deploy" / "prometheus"
 TOPOLOGY = Topology("default")
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not has_programs(), reason="needs rabbitmq-server")]

@@ -25,9 +25,10 @@ import yaml
 import actorjobs as aj
 from actorjobs._model.lease import MAX_LEASE
 from tests.project.deploy.notified_app import crash
-from tests.project.deploy.test_manifests import COMPOSE, DEPLOY, ROOT, manifests
+from tests.project.deploy.test_manifests import COMPOSE, DEPLOY, manifests
 from tests.project.deploy.test_systemd import COMMAND, UNIT
 from tests.project.docs.blocks import blocks_of, inline_code_of
+from tests.support import ROOT
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
 PAGES = [ROOT / "README.md", *(path for name in ("deploy", "docs", "examples") for path in (ROOT / name).rglob("*.md"))]

@@ -22,9 +22,10 @@ import pytest
 
 import actorjobs as aj
 from tests.project.deploy.notified_app import block, inherited
+from tests.support import ROOT
 from tests.support.ports import free_port
 
-DEPLOY = Path(__file__).parents[3] / "deploy"
+DEPLOY = ROOT / "deploy"
 UNIT = DEPLOY / "actorjobs-worker.service"
 INSTALLED = "/opt/actorjobs/bin/actorjobs"
 COMMAND = str(Path(sys.executable).parent / "actorjobs")

@@ -12,11 +12,11 @@ import re
 import sys
 from collections.abc import Mapping
 from contextlib import redirect_stdout
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[3]
+from tests.support import ROOT
+
 PAGE = ROOT / "docs" / "dev" / "requirements.md"
 REQUIREMENT_COUNTS = {"DES": 12, "SEM": 22, "FRJ": 14, "SQ": 28, "LAY": 25, "BEI": 13}
 """The number of requirements per ID prefix. Numbering starts at 01."""

@@ -17,8 +17,9 @@ from uuid import uuid4
 import pytest
 
 from tests.brokers.topologies import forget
+from tests.support import ROOT
 
-EXAMPLES = Path(__file__).parents[3] / "examples"
+EXAMPLES = ROOT / "examples"
 
 WEB = {"web_starlette", "web_fastapi", "web_aiohttp"}
 """Server examples, which tests/integrations covers."""

@@ -18,10 +18,10 @@ import yaml
 from tests.brokers.topologies import forget
 from tests.project.docs.blocks import blocks_of, inline_code_of
 from tests.project.docs.command_line import check_mention
+from tests.support import ROOT
 from tests.support.seaweedfs import s3_server
 from tests.system.support.postgres import PostgresServer, find_programs
 
-ROOT = Path(__file__).parents[3]
 PAGES = [str(path.relative_to(ROOT)) for path in [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]]
 QUICK = {"docs/jobs/define.md"}
 """Pages with only Python blocks. The others run under `scripts/test --all`."""

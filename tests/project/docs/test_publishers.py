@@ -18,9 +18,10 @@ import pytest
 import actorjobs as aj
 from tests.brokers.topologies import forget
 from tests.cli.conftest import Shell
+from tests.support import ROOT
 from tests.support.waiting import answered, becomes
 
-EXAMPLES = Path(__file__).parents[3] / "examples"
+EXAMPLES = ROOT / "examples"
 
 pytestmark = pytest.mark.long
 

@@ -23,11 +23,12 @@ from actorjobs._brokers.rabbitmq.topology import Topology
 from tests.brokers.topologies import forget
 from tests.project.docs.blocks import blocks_of, inline_code_of
 from tests.store.databases import create_database, drop_database
+from tests.support import ROOT
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 from tests.telemetry.support.receiver import Received, Receiver, program, receiving
 
-README = (Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8")
+README = (ROOT / "README.md").read_text(encoding="utf-8")
 
 
 @dataclass

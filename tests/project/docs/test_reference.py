@@ -6,15 +6,14 @@ import inspect
 import re
 import subprocess
 import sys
-from pathlib import Path
 from pydoc import locate
 from typing import get_origin
 
 import pytest
 
 import actorjobs as aj
+from tests.support import ROOT
 
-ROOT = Path(__file__).parents[3]
 PAGES = (ROOT / "docs" / "reference").glob("*.md")
 NAMES = [name for page in PAGES for name in re.findall(r"^::: (\S+)", page.read_text(encoding="utf-8"), re.MULTILINE)]
 DJANGO_BACKEND = "actorjobs.integrations.django.backend.TaskBackend"

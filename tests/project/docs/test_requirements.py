@@ -7,7 +7,8 @@ import sys
 
 import pytest
 
-from tests.project.docs.requirements import REQUIREMENTS, ROOT, find_errors
+from tests.project.docs.requirements import REQUIREMENTS, find_errors
+from tests.support import ROOT
 
 TIERS = {"a.py::test_both": {"default", "server"}, "a.py::test_default": {"default"}, "a.py::test_slow": {"slow"}}
 

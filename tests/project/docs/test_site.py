@@ -14,11 +14,11 @@ import pytest
 from markdown_it import MarkdownIt
 
 import actorjobs
+from tests.support import ROOT
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser, Page, Route
 
-ROOT = Path(__file__).parents[3]
 SITE_URL = "http://docs.example/"
 SEARCHES = {
     "outbox": "jobs/transactions",

@@ -17,8 +17,9 @@ import pytest
 import yaml
 
 from tests.project.docs.blocks import blocks_of
-from tests.project.docs.test_pages import ROOT, perform
+from tests.project.docs.test_pages import perform
 from tests.store.databases import create_database, drop_database
+from tests.support import ROOT
 
 SHOP = ROOT / "examples" / "shop"
 TIMEOUT_SECONDS = 300.0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
@@ -22,9 +21,10 @@ from actorjobs._brokers.rabbitmq import Topology
 from actorjobs._brokers.rabbitmq.intake import _build_rejection
 from actorjobs._brokers.rabbitmq.notifications import parse_notification
 from tests.brokers.topologies import forget
+from tests.support import ROOT
 from tests.support.waiting import becomes
 
-REFERENCE = Path(__file__).parents[3] / "docs" / "reference"
+REFERENCE = ROOT / "docs" / "reference"
 PAGE = (REFERENCE / "wire-format.md").read_text(encoding="utf-8")
 DOCUMENT = yaml.safe_load((REFERENCE / "asyncapi.yaml").read_text(encoding="utf-8"))
 MESSAGES = DOCUMENT["components"]["messages"]

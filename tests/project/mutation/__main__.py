@@ -20,8 +20,8 @@ from queue import SimpleQueue
 from tests.project.mutation.checkout import Checkout
 from tests.project.mutation.mutants import Mutant, find_mutants
 from tests.project.mutation.selection import Coverage
+from tests.support import ROOT
 
-ROOT = Path(__file__).parents[3]
 CORE = (
     "actorjobs/_brokers",
     "actorjobs/_engine",

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[3]
+from tests.support import ROOT
 
 pytestmark = pytest.mark.long  # Only the `mutation` and `full` groups include Cosmic Ray.
 

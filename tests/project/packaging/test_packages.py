@@ -13,8 +13,8 @@ import pytest
 
 from actorjobs import __version__
 from tests.project.docs.blocks import blocks_of
+from tests.support import ROOT
 
-ROOT = Path(__file__).parents[3]
 IN_BOTH = (
     "actorjobs/py.typed",
     "actorjobs/web/templates/base.html",

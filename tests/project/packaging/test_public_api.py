@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import ast
 import re
-from pathlib import Path
 
 import pytest
 
 from tests.project.compatibility.public_api import Package
+from tests.support import ROOT
 
-ROOT = Path(__file__).parents[3]
 PACKAGE = ROOT / "actorjobs"
 
 # Django and pytest discover these modules. Applications do not import them.

@@ -7,12 +7,12 @@ import subprocess
 import sys
 import tomllib
 from hashlib import sha256
-from pathlib import Path
 
 import pytest
 import yaml
 
-ROOT = Path(__file__).parents[3]
+from tests.support import ROOT
+
 LOCK = (ROOT / "uv.lock").read_text(encoding="utf-8")
 
 

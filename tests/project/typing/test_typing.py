@@ -15,13 +15,12 @@ from pathlib import Path
 
 import pytest
 
-import actorjobs
 from tests.project.docs.blocks import blocks_of
+from tests.support import ROOT
 
 pytestmark = pytest.mark.long
 
 HERE = Path(__file__).parent
-ROOT = Path(actorjobs.__file__).parents[1]
 FIXTURES = ("good", "bad", "good_runtime", "bad_runtime", "bad_rows", "bad_connections")
 FILES = (*FIXTURES, "fan_in")
 SUPPRESSION = re.compile(r"\s+# (?:type|pyright): ignore\[[^]]*\]")
@@ -38,7 +37,7 @@ def case(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for name in FIXTURES:
         text = (HERE / f"{name}.py").read_text()
         (directory / "case" / f"{name}.py").write_text(SUPPRESSION.sub("", text))
-    guide = (HERE.parents[2] / "docs/jobs/workflows.md").read_text(encoding="utf-8")
+    guide = (ROOT / "docs/jobs/workflows.md").read_text(encoding="utf-8")
     [fan_in] = (block.text for block in blocks_of(guide) if "ctx.batch.runs(" in block.text)
     (directory / "case" / "fan_in.py").write_text(f"import actorjobs as aj\n\n{fan_in}")
     return directory

@@ -7,12 +7,12 @@ import os
 import socket
 import subprocess
 import sys
-from pathlib import Path
 
 import httpx
 import pytest
 
 import actorjobs as aj
+from tests.support import ROOT
 from tests.support.waiting import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.long
@@ -68,7 +68,7 @@ async def check_gunicorn(store_url: str) -> None:
         server = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "gunicorn", "-k", "gevent", "-b", f"fd://{listener.fileno()}", "--timeout=0"),
             "tests.runtime.embedding.gevent_app:app",
-            cwd=Path(__file__).parents[3],
+            cwd=ROOT,
             env=os.environ | {"STORE_URL": url, "CONCURRENCY": str(CONCURRENCY)},
             pass_fds=[listener.fileno()],
             stdout=subprocess.PIPE,

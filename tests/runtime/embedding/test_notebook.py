@@ -9,9 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import ROOT
+
 
 def run_python(command: list[str], directory: Path) -> str:
-    variables = {"PYTHONPATH": str(Path(__file__).parents[3]), "IPYTHONDIR": str(directory), "NO_COLOR": "1"}
+    variables = {"PYTHONPATH": str(ROOT), "IPYTHONDIR": str(directory), "NO_COLOR": "1"}
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("ACTORJOBS_")}
     completed = subprocess.run(
         [sys.executable, *command],

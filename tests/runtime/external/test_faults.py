@@ -26,14 +26,13 @@ from tests.runtime.external.support import (
     wait_until_finished,
     wait_until_recorded,
 )
+from tests.support import ROOT
 from tests.support.rabbitmq.conftest import cluster, cluster_of_module, node, node_of_module
 from tests.support.rabbitmq.nodes import Cluster, Node
 from tests.support.rabbitmq.proxy import Proxy
 from tests.support.waiting import TIMEOUT_SECONDS, answered, becomes, until
 
 __all__ = ["cluster", "cluster_of_module", "node", "node_of_module"]
-
-ROOT = Path(__file__).parents[3]
 
 
 @asynccontextmanager

@@ -12,6 +12,7 @@ from typing import TypeVar
 
 import pytest
 
+from tests.support import ROOT
 from tests.support.rabbitmq.nodes import (
     IS_NEWEST,
     Cluster,
@@ -29,7 +30,7 @@ P = TypeVar("P", bound=PrivateServer)
 
 VARIABLE = "ACTORJOBS_TEST_RABBITMQ_URL"
 NO_PROGRAMS = "rabbitmq-server is not installed. On Debian, install the rabbitmq-server package."
-SERVICES = Path(__file__).parents[3] / ".services"
+SERVICES = ROOT / ".services"
 SERVICE = SERVICES / "newest" / "rabbitmq" if IS_NEWEST else SERVICES / "rabbitmq"
 
 

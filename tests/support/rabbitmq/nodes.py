@@ -22,12 +22,13 @@ from types import TracebackType
 from typing import Self
 from urllib.parse import quote, urlencode, urlsplit
 
+from tests.support import ROOT
 from tests.support.ports import free_port
 from tests.support.rabbitmq.certificates import Pair
 
 PROGRAMS = Path("/usr/lib/rabbitmq/bin")
 IS_NEWEST = bool(os.environ.get("ACTORJOBS_NEWEST"))
-NEWEST = Path(__file__).parents[3] / "scripts" / "newest"
+NEWEST = ROOT / "scripts" / "newest"
 COMMAND_PREFIX = (str(NEWEST), "rabbitmq") if IS_NEWEST else ()
 """The command prefix that selects the latest RabbitMQ instead of the installed version."""
 USER = "actorjobs"

@@ -18,12 +18,12 @@ from aiormq.abc import AbstractChannel
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq import Topology, connect_first, parse_broker_url
 from tests.brokers.pools import notifier_of
+from tests.support import ROOT
 from tests.support.poison import skip_loss_delays
 from tests.system.faults import app
 from tests.system.faults.app import Work
 from tests.system.support.checker import TERMINAL, DispatchRecord, Effects, find_violations, read_effects
 
-ROOT = Path(__file__).parents[3]
 ON_OTHER_HOST = ("unshare", "--uts", "sh", "-c", 'hostname "elsewhere-$$" && exec "$@"', "sh")
 """A command prefix that sets a new hostname, so that the process appears to be on another host."""
 TIMEOUT = 60.0

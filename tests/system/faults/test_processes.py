@@ -11,8 +11,9 @@ import time
 import pytest
 
 import actorjobs as aj
+from tests.support import ROOT
 from tests.system.faults.app import Work
-from tests.system.faults.bench import ON_OTHER_HOST, ROOT, Bench, until
+from tests.system.faults.bench import ON_OTHER_HOST, Bench, until
 
 KILL_POINTS = ("claim_due:after:1", "settle:before:1", "settle:after:1", "_publish:after:1")
 

@@ -16,7 +16,6 @@ from typing import Any
 
 import pytest
 
-ROOT = Path(__file__).parents[3]
 IS_WINDOWS = sys.platform == "win32"
 TIMEOUT_SECONDS = 500.0
 

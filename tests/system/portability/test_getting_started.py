@@ -11,8 +11,9 @@ import httpx
 import pytest
 
 from tests.project.docs.blocks import blocks_of
+from tests.support import ROOT
 from tests.support.ports import free_port
-from tests.system.portability.project import ROOT, TIMEOUT_SECONDS, Project
+from tests.system.portability.project import TIMEOUT_SECONDS, Project
 
 pytestmark = pytest.mark.long
 

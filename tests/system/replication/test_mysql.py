@@ -6,20 +6,20 @@ import asyncio
 import subprocess
 import uuid
 from contextlib import closing, suppress
-from pathlib import Path
 from typing import Any
 
 import pymysql
 import pytest
 
 import actorjobs as aj
+from tests.support import ROOT
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 from tests.system.replication.support import GALERA, Servers, diagnose_replication, kill, migrate
 
 pytestmark = pytest.mark.long
 
-NEWEST_MYSQL = [str(Path(__file__).parents[3] / "scripts" / "newest"), "mysql"]
+NEWEST_MYSQL = [str(ROOT / "scripts" / "newest"), "mysql"]
 STATE_TRANSFER = """#!/bin/sh
 case "$*" in *"--role joiner"*)
   echo "ready 127.0.0.1:1"

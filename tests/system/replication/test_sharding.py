@@ -21,6 +21,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 import actorjobs as aj
 from tests.brokers.topologies import forget
 from tests.project.docs.blocks import blocks_of
+from tests.support import ROOT
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, polling
 from tests.system.replication.support import fetch_value, kill, migrate
@@ -28,7 +29,7 @@ from tests.system.support.postgres import PostgresServer
 
 pytestmark = pytest.mark.long
 
-BLOCKS = blocks_of((Path(__file__).parents[3] / "docs/production/sharding.md").read_text(encoding="utf-8"))
+BLOCKS = blocks_of((ROOT / "docs/production/sharding.md").read_text(encoding="utf-8"))
 ACTIONS = ("charge", "invoice", "receipt")
 PUBLISH = """
 import asyncio, sys

@@ -25,6 +25,7 @@ from actorjobs._model.durable import Entry
 from actorjobs._runtime.external import recorder
 from actorjobs._runtime.internals import get_store
 from tests.project.deploy.test_postgres_roles import SQL as ROLES_SQL
+from tests.support import ROOT
 from tests.support.waiting import becomes
 from tests.system.replication.support import diagnose_replication, fetch_value, migrate
 from tests.system.support.postgres import PostgresServer
@@ -202,7 +203,7 @@ async def test_django_dispatch_is_not_acknowledged(primary: str) -> None:
         "DJANGO_SETTINGS_MODULE": "tests.integrations.django.settings",
     }
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", DJANGO_SCRIPT, env=os.environ | variables, cwd=Path(__file__).parents[3]
+        sys.executable, "-c", DJANGO_SCRIPT, env=os.environ | variables, cwd=ROOT
     )
     await cancel_waits(primary, process.wait())
     assert process.returncode == 0

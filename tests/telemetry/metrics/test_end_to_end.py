@@ -23,12 +23,13 @@ import pytest
 import actorjobs as aj
 from actorjobs.telemetry._metrics.catalog import METRICS
 from tests.brokers.topologies import forget
+from tests.support import ROOT
 from tests.support.ports import free_port
 from tests.support.rabbitmq.nodes import Node, has_programs
 from tests.support.rabbitmq.proxy import Proxy
 from tests.telemetry.metrics.test_dashboards import NAMES, RULES, expand_variables, expressions, rules
 from tests.telemetry.support import fleet, promql
-from tests.telemetry.support.prometheus import ROOT, Programs, Prometheus, running_prometheus, running_victoriametrics
+from tests.telemetry.support.prometheus import Programs, Prometheus, running_prometheus, running_victoriametrics
 
 pytestmark = [pytest.mark.long, pytest.mark.server("victoriametrics")]
 

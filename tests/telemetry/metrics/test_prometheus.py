@@ -14,9 +14,10 @@ from actorjobs.errors import InvalidOption
 from actorjobs.telemetry._metrics import prometheus as metrics_prometheus
 from actorjobs.telemetry._metrics.catalog import METRICS, RETRIES
 from actorjobs.telemetry._metrics.instruments import get_meters
+from tests.support import ROOT
 from tests.support.ports import free_port, list_loopback_hosts
 from tests.telemetry.support import promql
-from tests.telemetry.support.prometheus import ROOT, fetch
+from tests.telemetry.support.prometheus import fetch
 
 WITH_PROVIDER = """
 import sys

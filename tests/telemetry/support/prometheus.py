@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from tests.support import ROOT
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_SECONDS
 
-ROOT = Path(__file__).parents[3]
 UNPACKED = ROOT / ".services" / "prometheus" / "usr" / "bin"
 NO_PROMETHEUS = "Prometheus is not installed. Run scripts/prometheus, then try again."
 VICTORIAMETRICS = Path("/var/cache/actorjobs/newest/victoriametrics")

@@ -6,7 +6,6 @@ import json
 import re
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,10 +13,11 @@ import pytest
 import actorjobs as aj
 from actorjobs.errors import BrokerUnavailable
 from tests.brokers.pools import quick
+from tests.support import ROOT
 from tests.support.rabbitmq.nodes import IS_NEWEST, USER, Node, at_vhost
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
-PAGE = Path(__file__).parents[4] / "docs" / "production" / "rabbitmq.md"
+PAGE = ROOT / "docs" / "production" / "rabbitmq.md"
 NEWEST_ONLY = pytest.mark.skipif(not IS_NEWEST, reason="RabbitMQ 3.10 does not have this limit")
 
 

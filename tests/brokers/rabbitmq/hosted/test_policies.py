@@ -8,7 +8,6 @@ import os
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from datetime import timedelta
-from pathlib import Path
 
 import httpx
 import pytest
@@ -20,11 +19,11 @@ from actorjobs._brokers.rabbitmq.cleanup import scan_rejected
 from actorjobs._brokers.rabbitmq.notifications import parse_notification
 from tests.brokers.pools import notifier_of, wait
 from tests.runtime.external.support import Broker, echo, open_broker, wait_until_recorded
+from tests.support import ROOT
 from tests.support.ports import free_port
 from tests.support.rabbitmq.nodes import USER, Node
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
-ROOT = Path(__file__).parents[4]
 COMPONENT = "broker policy on queue work"
 TTL = {"message-ttl": 100}
 LENGTH = {"max-length": 20}

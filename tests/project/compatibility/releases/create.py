@@ -30,6 +30,7 @@ from tests.project.compatibility.releases.jobs import (
     reindex,
     stream,
 )
+from tests.support import ROOT
 
 
 def case(name: str, job: Any, **options: Any) -> Any:
@@ -83,7 +84,7 @@ def dump(path: Path) -> str:
         [(worker,)] = copy.execute("SELECT id FROM actorjobs_workers")
         copy.execute("UPDATE actorjobs_workers SET host = 'old-host', boot_id = 'old-boot', lock_path = NULL")
         text = "".join(f"{statement}\n" for statement in copy.iterdump())
-    return text.replace(worker, "old-worker").replace(str(Path(__file__).parents[4]), "/app")
+    return text.replace(worker, "old-worker").replace(str(ROOT), "/app")
 
 
 async def create(path: Path) -> str:

@@ -22,9 +22,9 @@ from tests.project.compatibility.next_release import NEXT, build_next_release
 from tests.project.compatibility.releases import upgrade_app
 from tests.project.compatibility.releases.upgrade_app import CALLS_PER_ROUND, ENTRIES_PER_ROUND
 from tests.store.databases import admin_engine, create_database, drop_database
+from tests.support import ROOT
 from tests.support.waiting import TIMEOUT_SECONDS, becomes
 
-ROOT = Path(__file__).parents[4]
 OLD = HEAD
 NEW = NEXT
 APP = upgrade_app.__name__

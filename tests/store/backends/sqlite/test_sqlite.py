@@ -35,9 +35,8 @@ from actorjobs._support.clock import SystemClock
 from actorjobs.errors import InvalidOption, SchemaOutdated, StoreUnavailable
 from tests.store.conformance.support import EVERYTHING, accepted, brought_to, envelope, take
 from tests.store.databases import SECRET, Stores
+from tests.support import ROOT
 from tests.support.waiting import TIMEOUT_SECONDS, until
-
-ROOT = Path(__file__).parents[4]
 
 
 @pytest.fixture
