@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack
 from typing import Any
-from uuid import uuid4
 
 import pytest
 
@@ -14,16 +13,7 @@ from actorjobs._brokers.rabbitmq import Declarer, Topology, connect_first, parse
 from actorjobs._brokers.rabbitmq.connection import Connection  # noqa: E402
 from tests.brokers.harness import URL, Worker  # noqa: E402
 from tests.brokers.recording import RecordingBroker  # noqa: E402
-from tests.brokers.topologies import forget  # noqa: E402
 from tests.brokers.virtual_time import VirtualTime, settle  # noqa: E402
-
-
-@pytest.fixture
-async def namespace(rabbitmq_server: str) -> AsyncGenerator[str]:
-    """Yield a unique namespace on the shared server, and delete it afterwards."""
-    name = f"brokers-{uuid4().hex[:12]}"
-    yield name
-    await forget(rabbitmq_server, name)
 
 
 @pytest.fixture

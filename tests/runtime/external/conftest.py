@@ -28,8 +28,6 @@ async def broker(rabbitmq_server: str, shared_namespace: str, sqlite_url: str) -
 
 
 @pytest.fixture
-async def neighbor(broker: Broker) -> AsyncGenerator[Broker]:
-    """Yield another namespace on the same server and store."""
-    name = f"external-{uuid4().hex[:12]}"
-    yield Broker(broker.url, name, broker.channel, broker.store)
-    await forget(broker.url, name)
+def neighbor(broker: Broker, namespace: str) -> Broker:
+    """Return another namespace on the same server and store."""
+    return Broker(broker.url, namespace, broker.channel, broker.store)

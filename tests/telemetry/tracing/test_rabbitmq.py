@@ -6,10 +6,8 @@ import importlib
 import os
 import subprocess
 import sys
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
 
 import aio_pika
 import pytest
@@ -18,7 +16,6 @@ from opentelemetry.trace import SpanKind
 
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq import Topology
-from tests.brokers.topologies import forget
 from tests.support.waiting import until
 from tests.telemetry.conftest import Traces
 from tests.telemetry.support.measured import Measured
@@ -28,13 +25,6 @@ from tests.telemetry.support.measured import Measured
 async def twice(ctx: aj.JobContext) -> None:
     if ctx.attempt == 1:
         raise ValueError
-
-
-@pytest.fixture
-async def namespace(rabbitmq_server: str) -> AsyncIterator[str]:
-    name = f"traced-{uuid4().hex[:12]}"
-    yield name
-    await forget(rabbitmq_server, name)
 
 
 TREE = [
