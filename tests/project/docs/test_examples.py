@@ -55,7 +55,7 @@ EXPECTED_OUTPUT = {
     "run_schedules": (
         "live for ",
         "paused: demo finished",
-        "daily for 2027-03-27T01:30:00+00:00\ndaily for 2027-03-28T01:00:00+00:00\ndaily for 2027-03-29T00:30:00+00:00",
+        "daily for 2027-03-27T02:30:00+01:00\ndaily for 2027-03-28T03:00:00+02:00\ndaily for 2027-03-29T02:30:00+02:00",
     ),
     "typed_inline": (
         "inline: ['Welcome -> ada@example.org'] ['mail:welcome: invalid address']",
