@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, nullcontext
 from dataclasses import dataclass, field
@@ -87,11 +88,14 @@ class Recording:
         counts: dict[str, int] = {}
         try:
             async for _ in polling():
+                started_at = time.monotonic()
                 scrape = {series: value for process in self.processes for series, value in process.scrape().items()}
                 counts = {selector: _count_positive(scrape, *shlex.split(selector)) for selector in state}
                 if counts == state:
                     self.stretch(scrape, minutes)
                     return
+                # A scrape blocks the loop that the runtimes share, and would starve them on a busy machine.
+                await asyncio.sleep(3 * (time.monotonic() - started_at))
         except AssertionError as error:
             error.add_note(f"Expected {state}, got {counts}.")
             raise
