@@ -112,6 +112,15 @@ def carry_unset(bitmap: str | None, old_json: str, new_json: str) -> UnsetFields
     return UnsetFields.from_names(old.find_unchanged(payload), payload, new_json)
 
 
+def is_bitmap(text: str) -> bool:
+    """Return `True` if `text` is encoded like a bitmap. Only `read_names` checks it against a payload."""
+    try:
+        _decode_base64(text)
+    except ValueError:
+        return False
+    return True
+
+
 def is_flat(members: dict[str, Any]) -> bool:
     """Return `True` if a JSON object contains no object or array."""
     return _CONTAINERS.isdisjoint(map(type, members.values()))
@@ -145,7 +154,7 @@ def _pack(bits: str) -> str:
 
 def _unpack(text: str, *, max_bytes: int) -> str:
     try:
-        raw = b64decode(text.removeprefix(_COMPRESSED), validate=True)
+        raw = _decode_base64(text)
         if text.startswith(_COMPRESSED):
             decompressor = zlib.decompressobj()
             raw = decompressor.decompress(raw, max_bytes)  # A publisher could send a decompression bomb.
@@ -154,6 +163,10 @@ def _unpack(text: str, *, max_bytes: int) -> str:
     except (ValueError, zlib.error):
         raise _malformed_error() from None
     return format(int.from_bytes(raw), f"0{len(raw) * 8}b").rstrip("0")
+
+
+def _decode_base64(text: str) -> bytes:
+    return b64decode(text.removeprefix(_COMPRESSED), validate=True)
 
 
 def _malformed_error() -> PayloadInvalid:

@@ -220,6 +220,19 @@ async def test_corrupt_due_runs_do_not_affect_other_runs(system_store_url: str, 
             await asyncio.gather(*map(shop.runtime.runs.delete, victims))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("value", ["'[1'", *INVALID_UTF8])
+async def test_run_with_corrupt_unset_fields_is_reported_and_not_performed(sqlite_url: str, value: str) -> None:
+    runs = metadata.tables["actorjobs_runs"]
+    async with open_shop(sqlite_url) as shop:
+        victim = (await order.dispatch(Order(n=1), delay=3600)).id
+        assert await shop.try_corrupt(runs.c.unset_fields, value, shop.has_id(victim))
+        assert await shop.try_corrupt(runs.c.available_at, "inserted_at", shop.has_id(victim))
+        run = await shop.runtime.runs.wait(victim, TIMEOUT)
+    assert run.state is aj.RunState.DEAD_LETTERED
+    assert "unset_fields" in str(run.corruption)
+
+
 @pytest.mark.long
 @on_two_stores
 async def test_corrupt_lost_runs_do_not_block_rescue(system_store_url: str, select_columns: ColumnSelector) -> None:

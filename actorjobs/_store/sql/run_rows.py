@@ -22,6 +22,7 @@ from actorjobs._model.run import (
     RunState,
     parse_trace_id,
 )
+from actorjobs._model.unset_fields import is_bitmap
 from actorjobs._store.records import RunSummary
 from actorjobs._store.schema.columns import (
     JsonText,
@@ -72,6 +73,9 @@ def row_to_run(row: Values, finished_attempts: Sequence[Attempt] = (), script: s
             value = {**cast("Values", value), "$encrypted": notice} if name in ("payload", "result") else None
         if name in _RUN_FIELDS:
             values[name] = value
+    # The value is kept, because `None` would mean that every field is set.
+    if row["unset_fields"] is not None and not is_bitmap(row["unset_fields"]):
+        corruption.append("unset_fields is not a bitmap")
     state = values["state"] = RunState(row["state"])
     if state in _FINISHED_AT_FIELDS:
         values[_FINISHED_AT_FIELDS[state]] = row["finished_at"]
