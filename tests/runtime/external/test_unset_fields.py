@@ -45,7 +45,14 @@ async def test_malformed_bitmap_is_rejected(broker: Broker, bitmap: object) -> N
         assert (await broker.take_reason()).startswith(("PayloadInvalid", "InvalidOption"))
 
 
+@pytest.fixture
+def long_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep connections open while a busy machine builds and encodes models on the event loop."""
+    monkeypatch.setattr("actorjobs._brokers.rabbitmq.url.HEARTBEAT_SECONDS", 600)
+
+
 @pytest.mark.long
+@pytest.mark.usefixtures("long_heartbeat")
 async def test_largest_payload_fits_in_a_frame_or_raises(broker: Broker) -> None:
     count = MAX_SIZE // len('{"x":0,"y":0},') - 2
     variants = [Point(), Point(x=0), Point(y=0), Point(x=0, y=0)]
