@@ -49,8 +49,8 @@ async def check_batch(runtime: aj.Runtime, batch_id: str) -> Iterable[str]:
     if info.state != "succeeded" or info.done != info.total:
         return [f"{info}"]
     finished_at = max([run.finished_at for run in members if run.finished_at is not None], default=info.created_at)
-    # An inner batch has one chain, of which the callback sees only the last link.
-    expected = len(members) if info.parent is None else 1
+    # Both batches include the inner chain, of whose two links a callback sees only the last.
+    expected = len(members) - 1 if info.parent is None else 1
     errors: list[str] = []
     for kind, count in (("then", 1), ("finally", int(info.parent is None)), ("catch", 0)):
         callbacks = await runtime.runs.list(batch=f"{kind}:{batch_id}")
