@@ -111,7 +111,9 @@ def test_codec_does_not_search_an_exact_copy() -> None:
 
 @pytest.mark.parametrize("build", CONTAINERS)
 def test_ordinary_value_needs_no_search(build: Any) -> None:
-    value = build([Model(first=Decimal(1)), Record("a", REPEATED_HOUR)], {"source": "web"})
+    # The copy's zone comes from the cache of `ZoneInfo`, which the cron tests clear.
+    moment = REPEATED_HOUR.replace(tzinfo=ZoneInfo("Europe/Berlin"))
+    value = build([Model(first=Decimal(1)), Record("a", moment)], {"source": "web"})
     assert is_exact_copy(value, deepcopy(value))
 
 

@@ -126,9 +126,10 @@ async def test_message_stays_in_rabbitmq_while_the_database_is_down(
         await until(lambda: "job messages" in worker.health)
         database.heal()
         await wait_until_succeeded(worker, 1)
+        # The first delivery can still commit the run, which then succeeds before the redelivery.
+        await until(lambda: "Processing job messages" in caplog.messages)
         assert [run.result for run in await worker.runs.list()] == ["a"]
         assert "job messages" not in worker.health
-    assert "Processing job messages" in caplog.messages
     assert await broker.depth(broker.rejected) == 0
 
 
