@@ -88,7 +88,11 @@ WORKER = ("actorjobs", "worker", "--burst")
 
 @pytest.fixture
 def project(tmp_path: Path) -> Project:
-    project = Project(tmp_path, {"manage": MANAGE, "settings": SETTINGS, "jobs": JOBS})
+    modules = {"manage": MANAGE, "settings": SETTINGS, "jobs": JOBS}
+    if sys.version_info >= (3, 15):  # See findings/django_configurations_fails_on_python_3_15.sh.
+        modules["manage"] = MANAGE.replace("configurations.management", "django.core.management")
+        modules["settings"] = PLAIN_SETTINGS
+    project = Project(tmp_path, modules)
     project.manage("shell", "-c", DISPATCH)
     return project
 
