@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
-import sys
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Executor
@@ -21,6 +20,7 @@ from typing import Any
 from anyio import CapacityLimiter
 
 from actorjobs import _codec as codec
+from actorjobs._compat.frames import inspect_threads
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
@@ -179,13 +179,14 @@ def _capture_result(work: Callable[[], Any]) -> tuple[Any, BaseException | None]
 
 def frames_in_thread(ctx: JobContext[Any]) -> list[FrameType]:
     """Return a `def` handler's stack, innermost last, or `[]` for other handlers."""
-    for innermost in sys._current_frames().values():  # pyright: ignore[reportPrivateUsage]
-        frames = [frame for frame, _ in traceback.walk_stack(innermost)]
-        for depth, frame in enumerate(frames):
-            if frame.f_code is _capture_result.__code__:
-                thread_ctx = frame.f_locals["work"].args[-1]  # `handle` binds the context last.
-                if ctx in (thread_ctx, *thread_ctx.chunk):
-                    return frames[:depth][::-1]
+    with inspect_threads() as threads:
+        for innermost in threads.values():
+            frames = [frame for frame, _ in traceback.walk_stack(innermost)]
+            for depth, frame in enumerate(frames):
+                if frame.f_code is _capture_result.__code__:
+                    thread_ctx = frame.f_locals["work"].args[-1]  # `handle` binds the context last.
+                    if ctx in (thread_ctx, *thread_ctx.chunk):
+                        return frames[:depth][::-1]
     return []
 
 

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable
 from typing import NoReturn
 
+from actorjobs._compat.frames import inspect_threads
 from actorjobs._compat.pdb import is_in_debugger
 from actorjobs.errors import InvalidOption
 
@@ -42,7 +43,8 @@ def detect_pause() -> bool:
     global _detections
     if "pdb" not in sys.modules:
         return False
-    is_paused = any(map(is_in_debugger, sys._current_frames().values()))  # pyright: ignore[reportPrivateUsage]
+    with inspect_threads() as frames:
+        is_paused = any(map(is_in_debugger, frames.values()))
     if is_paused:
         _detections += 1
     return is_paused

@@ -16,7 +16,7 @@ from tests.support import ROOT
 
 PACKAGE = ROOT / "actorjobs"
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
-DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_fields", "_make", "_replace", "_value_"}
+DOCUMENTED = {"_asdict", "_exit", "_fields", "_make", "_replace", "_value_"}
 """Public names of the standard library that start with an underscore."""
 ACCESSORS = ("getattr", "hasattr", "setattr", "delattr", "object.__setattr__")
 

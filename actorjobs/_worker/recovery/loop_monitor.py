@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 import threading
 import time
 import traceback
@@ -15,6 +14,7 @@ from types import FrameType
 from typing import Any
 
 from actorjobs._compat.asyncio import find_callback_context
+from actorjobs._compat.frames import inspect_threads
 from actorjobs._support.debugger import detect_pause
 
 logger = logging.getLogger("actorjobs.worker")
@@ -77,20 +77,23 @@ class LoopMonitor:
         elif lag >= 2 * self._warned_lag:
             self._warned_lag = lag
             culprit = self.find_culprit()
-            frame = self._frame()
             logger.warning(
                 "%s has blocked the event loop for %.1f s, so no other task can run. Stack:\n%s",
                 f"Run {culprit[0]} ({culprit[1]})" if culprit else "Unidentified code",
                 lag,
-                "(no stack)" if frame is None else "".join(traceback.format_stack(frame, STACK_FRAMES)),
+                self._format_stack(),
             )
 
     def find_culprit(self) -> tuple[str, str] | None:
         """Return the ID and job of the run whose code the loop is executing."""
-        return self._find_blocking_run(*_inspect_loop(self._loop, self._frame()))
+        with inspect_threads() as frames:
+            context, name = _inspect_loop(self._loop, frames.get(self._thread_id))
+        return self._find_blocking_run(context, name)
 
-    def _frame(self) -> FrameType | None:
-        return sys._current_frames().get(self._thread_id)  # pyright: ignore[reportPrivateUsage]
+    def _format_stack(self) -> str:
+        with inspect_threads() as frames:
+            frame = frames.get(self._thread_id)
+            return "(no stack)" if frame is None else "".join(traceback.format_stack(frame, STACK_FRAMES))
 
 
 def _inspect_loop(loop: asyncio.AbstractEventLoop, frame: FrameType | None) -> tuple[Context | None, str | None]:
