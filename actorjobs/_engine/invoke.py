@@ -180,13 +180,20 @@ def _capture_result(work: Callable[[], Any]) -> tuple[Any, BaseException | None]
 def frames_in_thread(ctx: JobContext[Any]) -> list[FrameType]:
     """Return a `def` handler's stack, innermost last, or `[]` for other handlers."""
     with inspect_threads() as threads:
-        for innermost in threads.values():
-            frames = [frame for frame, _ in traceback.walk_stack(innermost)]
-            for depth, frame in enumerate(frames):
-                if frame.f_code is _capture_result.__code__:
-                    thread_ctx = frame.f_locals["work"].args[-1]  # `handle` binds the context last.
-                    if ctx in (thread_ctx, *thread_ctx.chunk):
-                        return frames[:depth][::-1]
+        # A loop variable could be left holding this function's frame, which would form a reference cycle.
+        stacks = [_find_handler_frames(innermost, ctx) for innermost in threads.values()]
+    return next((stack for stack in stacks if stack), [])
+
+
+def _find_handler_frames(innermost: FrameType, ctx: JobContext[Any]) -> list[FrameType]:
+    """Return the frames of one thread that belong to the handler of `ctx`, innermost last."""
+    frames: list[FrameType] = []
+    for frame, _ in traceback.walk_stack(innermost):
+        if frame.f_code is _capture_result.__code__:
+            thread_ctx = frame.f_locals["work"].args[-1]  # `handle` binds the context last.
+            if ctx in (thread_ctx, *thread_ctx.chunk):
+                return frames[::-1]
+        frames.append(frame)
     return []
 
 
