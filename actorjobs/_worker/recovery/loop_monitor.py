@@ -93,7 +93,11 @@ class LoopMonitor:
     def _format_stack(self) -> str:
         with inspect_threads() as frames:
             frame = frames.get(self._thread_id)
-            return "(no stack)" if frame is None else "".join(traceback.format_stack(frame, STACK_FRAMES))
+            if frame is None:
+                return "(no stack)"
+            stack = list(traceback.walk_stack(frame))[:STACK_FRAMES]
+        # Formatting reads source files, which would prolong the pause of garbage collection.
+        return "".join(traceback.StackSummary.extract(reversed(stack)).format())
 
 
 def _inspect_loop(loop: asyncio.AbstractEventLoop, frame: FrameType | None) -> tuple[Context | None, str | None]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import linecache
 import re
 from collections.abc import AsyncIterator
 from contextvars import Context, ContextVar
@@ -11,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from actorjobs._worker.recovery import loop_monitor
-from actorjobs._worker.recovery.loop_monitor import TICK_SECONDS, LoopMonitor
+from actorjobs._worker.recovery.loop_monitor import STACK_FRAMES, TICK_SECONDS, LoopMonitor
 from tests.support.engine import SettlingClock
 
 current_run = ContextVar[str]("current_run")
@@ -71,6 +73,25 @@ async def test_blocked_loop_is_logged_each_time_its_lag_doubles(
     lags = re.findall(r"Run a \(job\) has blocked the event loop for (\S+) s", caplog.text)
     assert lags == ["1.0", "2.0", "4.0", "1.0"]
     assert "in block" in caplog.text
+
+
+async def test_warning_ends_with_the_innermost_frames(
+    monitor: LoopMonitor, clock: SettlingClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    block(clock, monitor, 2)
+    functions = re.findall(r", line \d+, in (\w+)", caplog.text)
+    assert len(functions) == STACK_FRAMES
+    assert functions[-3:] == ["block", "check", "_format_stack"]
+
+
+async def test_source_files_are_read_while_garbage_collection_is_enabled(
+    monitor: LoopMonitor, clock: SettlingClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    was_enabled: set[bool] = set()
+    with monkeypatch.context() as patch:
+        patch.setattr(linecache, "checkcache", lambda _filename: was_enabled.add(gc.isenabled()))
+        block(clock, monitor, 2)
+    assert was_enabled == {True}
 
 
 async def test_loop_is_stuck_after_five_minutes_until_it_ticks(monitor: LoopMonitor, clock: SettlingClock) -> None:
