@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
-TESTS = Path(__file__).parents[2]
+from tests.support import ROOT
 
 
 def test_each_guarantee_names_an_existing_test() -> None:
-    page = (TESTS.parent / "docs" / "explanation" / "threat-model.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "explanation" / "threat-model.md").read_text(encoding="utf-8")
     guarantees = page.partition("| Guarantee | Test |\n|---|---|\n")[2].partition("\n\n")[0].splitlines()
     assert guarantees
     for guarantee in guarantees:
@@ -17,5 +16,5 @@ def test_each_guarantee_names_an_existing_test() -> None:
         source = ""
         assert references, guarantee
         for file, name in references:
-            source = (TESTS / file).read_text(encoding="utf-8") if file else source
+            source = (ROOT / "tests" / file).read_text(encoding="utf-8") if file else source
             assert f"def {name}(" in source, guarantee
