@@ -12,7 +12,7 @@ import shutil
 import socket
 import time
 from collections.abc import AsyncGenerator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from secrets import token_hex
 from urllib.parse import urlsplit
 
@@ -92,11 +92,10 @@ class Host:
         assert parts.port is not None
 
         async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            with suppress(OSError):
+            with closing(writer), suppress(OSError):
                 while chunk := await reader.read(65536):
                     writer.write(chunk)
                     await writer.drain()
-            writer.close()
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             client_socket = writer.get_extra_info("socket")  # Detect a dead host as quickly as the server would.
