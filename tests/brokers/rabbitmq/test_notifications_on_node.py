@@ -130,7 +130,7 @@ async def test_retry_notification_passes_through_the_delay_queues(
 async def test_runs_continue_during_an_outage_and_notifications_resume(node: Node, options: dict[str, Any]) -> None:
     async with aj.Runtime(**options) as worker, aj.Runtime(**options).client() as client:
         await (await client.dispatch(quick)).result(timeout=60)
-        await asyncio.sleep(2)  # RabbitMQ 3.10 loses a quorum queue that is declared just before a kill.
+        await node.flush_metadata()
         node.kill()
         await until(lambda: "broker consume" in worker.health)
         for _ in range(5):

@@ -1,4 +1,4 @@
-"""PrivateServer RabbitMQ nodes that tests can kill, pause and wipe.
+"""Private RabbitMQ nodes that tests can kill, pause and wipe.
 
 Nodes are not bound to an event loop, so a fixture can start one for tests that each
 have their own loop.
@@ -258,6 +258,10 @@ class Node(PrivateServer):
     async def eval(self, erlang: str) -> str:
         """Evaluate an Erlang expression, which must end with a period, on the node."""
         return await self.ctl("eval", erlang)
+
+    async def flush_metadata(self) -> None:
+        """Write the metadata of queues to disk, which RabbitMQ otherwise does in the background."""
+        await self.eval("mnesia:sync_log(), lists:foreach(fun dets:sync/1, dets:all()).")
 
     async def set_alarm(self, is_on: bool) -> None:
         """Raise or clear the memory alarm, which blocks publishers."""

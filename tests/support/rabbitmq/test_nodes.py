@@ -208,7 +208,7 @@ async def with_one_message(node: Node) -> str:
 async def test_killed_node_keeps_its_data_and_url(node: Node) -> None:
     queue = await with_one_message(node)
     url = node.url
-    await node.eval("mnesia:sync_log().")  # Queue metadata reaches the disk later than the messages.
+    await node.flush_metadata()
     node.kill()
     assert not node.is_running
     with pytest.raises(OSError, match=r"."):

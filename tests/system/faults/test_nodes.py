@@ -23,6 +23,7 @@ pytestmark = pytest.mark.extended
 @pytest.mark.parametrize("fault", ["killed", "wiped"])
 async def test_runs_continue_while_node_is_down(node_bench: Bench, node: Node, fault: str) -> None:
     worker = await node_bench.worker(concurrency=5)
+    await node.flush_metadata()
     long = [await node_bench.dispatch(Work(seconds=10)) for _ in range(2)]
     await node_bench.wait_until_started(long)
     await node_bench.dispatch_many(300, Work(seconds=0.05))
