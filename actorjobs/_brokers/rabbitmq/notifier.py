@@ -333,6 +333,11 @@ class RabbitNotifier(Notifier):
                 await self._back_off(consumer, error, MISMATCH_RETRY_DELAY)
             except ChannelRejected as error:
                 await self._back_off(consumer, error, RETRY_DELAY)
+            except BrokerUnavailable as error:
+                # Reconnecting clears the session's error, even if this queue is still unresponsive.
+                if not connection.is_lost:
+                    self._report(consumer, error)
+                raise
 
     async def _redeclare(self, connection: Connection, consumer: QueueConsumer) -> bool:
         try:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
 
 import pytest
 from pamqp.commands import Basic, Channel, Connection, Queue
@@ -13,6 +15,7 @@ import actorjobs as aj
 from actorjobs._brokers.depth import BrokerDepth
 from actorjobs._brokers.notifier import BrokerInfo
 from actorjobs._brokers.rabbitmq.cleanup import EXPIRING
+from actorjobs._brokers.rabbitmq.consumer import QueueConsumer
 from actorjobs._brokers.rabbitmq.policies import FULL
 from actorjobs._store.records import PollResult
 from actorjobs.errors import BrokerUnavailable, TopologyMismatch
@@ -332,6 +335,41 @@ async def test_unanswered_request_replaces_the_consuming_connection(worker: Work
     await asyncio.sleep(12)
     assert rabbit.link("consume") is not link
     assert rabbit.prefetch_counts(WORK) == [6]
+
+
+async def test_unresponsive_queue_stays_unhealthy_across_reconnects(
+    make_worker: MakeWorker, rabbit: RecordingBroker
+) -> None:
+    rabbit.ignored.add(Basic.Consume)
+    worker = make_worker()
+    await worker.start("work")
+    link = rabbit.link("consume")
+    await asyncio.sleep(15)
+    assert rabbit.link("consume") is not link
+    assert worker.notifier.health == {
+        "queue work": "Cannot consume from RabbitMQ: The broker did not respond within 10 s."
+    }
+
+    rabbit.ignored.clear()
+    await asyncio.sleep(15)
+    assert worker.notifier.health == {}
+
+
+async def test_lost_connection_is_not_an_error_of_the_queue(
+    make_worker: MakeWorker, rabbit: RecordingBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail_before_the_session_does(_consumer: QueueConsumer, connection: Any) -> None:
+        with suppress(Exception):
+            await connection.lost
+        raise BrokerUnavailable("The connection to the broker was lost.")
+
+    monkeypatch.setattr(QueueConsumer, "consume", fail_before_the_session_does)
+    worker = make_worker()
+    await worker.start("work")
+    rabbit.connect_errors["rabbit"] = REFUSED
+    rabbit.link("consume").close()
+    await asyncio.sleep(1)
+    assert list(worker.notifier.health) == ["broker consume"]
 
 
 @pytest.mark.parametrize(("code", "text"), [(ACCESS_REFUSED, "refused"), (PRECONDITION_FAILED, QUEUE_LIMIT)])
