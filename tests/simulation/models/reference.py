@@ -52,6 +52,10 @@ class Run:
         return self.last.state == "succeeded"
 
     @property
+    def has_failed(self) -> bool:
+        return self.last.state in ("failed", "canceled")
+
+    @property
     def is_finished(self) -> bool:
         """Whether the run can make no more progress without an operator."""
         run = self.last
@@ -76,6 +80,17 @@ class Batch:
     @property
     def is_full(self) -> bool:
         return self.is_sealed and all(member.is_finished for member in self.members)
+
+    @property
+    def has_failed(self) -> bool:
+        return self.is_finished and not self.is_done
+
+    @property
+    def has_failed_member(self) -> bool:
+        """Whether a member has failed. A blocked run counts only once the batch is full."""
+        if self.is_full:
+            return not all(member.is_done for member in self.members)
+        return any(member.has_failed for member in self.members)
 
     @property
     def is_done(self) -> bool:
@@ -254,7 +269,7 @@ class Reference:
             self.done[run.label] += 1
 
     def _step_batch(self, batch: Batch) -> bool:
-        has_failed = any(member.is_finished and not member.is_done for member in batch.members)
+        has_failed = batch.has_failed_member
         if has_failed and not batch.is_canceled and self._call(batch, "catch"):
             return True
         if batch.is_full and not batch.has_finished:

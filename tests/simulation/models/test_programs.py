@@ -24,7 +24,7 @@ from actorjobs._model.claims import ClaimRequest, ClaimResult
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._store.records import UnblockResult
 from actorjobs._worker.recovery.lock_file import LockFile, new_owner_id, new_worker
-from tests.simulation.models.programs import Numbers, Writer, format_program, programs
+from tests.simulation.models.programs import OPERATIONS, Numbers, Writer, format_program, programs
 from tests.simulation.models.reference import CALLBACK_SECONDS, PAUSE_SECONDS, Batch
 
 BATCH_SIZE = 50
@@ -284,6 +284,22 @@ def _settings(examples: int) -> settings:
 @pytest.mark.slow
 def test_small_sample_of_programs_matches_reference(sqlite_url: str) -> None:
     _play(sqlite_url, 0, 10)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["seal", "cancel_batch"])
+async def test_run_blocked_by_a_failure_does_not_fail_an_open_batch(ending: str) -> None:
+    program = [
+        (OPERATIONS.index("run"), 0, 4, 0, 0),  # A run that fails.
+        (OPERATIONS.index("open"), 0, 3, 0, 0),  # A batch with every callback.
+        (OPERATIONS.index("run"), 1, 0, 0, 3),  # A member that depends on the failed run.
+        (OPERATIONS.index("time"), 2, 0, 0, 0),
+        (OPERATIONS.index(ending), 0, 0, 0, 0),
+    ]
+    player = Player(IN_MEMORY)
+    async with player.runtime:
+        assert await player.play(program) is None
+    assert done == (["B.catch", "B.finally"] if ending == "seal" else ["B.finally"])
 
 
 @pytest.mark.long
