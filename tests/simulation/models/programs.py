@@ -300,6 +300,7 @@ class Writer:
             return self._time(choice, *args)
         self.reference.advance(8 * 86400)
         self.runs = {name: run for name, run in self.runs.items() if run.state != "succeeded"}
+        self._keys = {name: dispatch for name, dispatch in self._keys.items() if name in self.runs}
         return "await clock.advance(days=8)"
 
     def _restart(self, *_: int) -> str | None:
