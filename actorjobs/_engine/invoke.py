@@ -182,7 +182,10 @@ def frames_in_thread(ctx: JobContext[Any]) -> list[FrameType]:
     with inspect_threads() as threads:
         # A loop variable could be left holding this function's frame, which would form a reference cycle.
         stacks = [_find_handler_frames(innermost, ctx) for innermost in threads.values()]
-    return next((stack for stack in stacks if stack), [])
+    for stack in stacks:
+        if stack:
+            return stack
+    return []
 
 
 def _find_handler_frames(innermost: FrameType, ctx: JobContext[Any]) -> list[FrameType]:
