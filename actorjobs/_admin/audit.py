@@ -306,6 +306,21 @@ def describe_criteria(where: RunFilter) -> str:
     return f"runs with {' '.join(terms)}" if terms else "all runs"
 
 
+def describe_override(*, again: bool = False, force: bool = False) -> str:
+    """Format the overrides of a command as the end of an audit target.
+
+    Returns:
+        A suffix such as " by force", or "" if there is no override.
+
+    Raises:
+        InvalidOption: A flag is not a boolean. A string such as "false" must not override anything.
+    """
+    for name, value in (("again", again), ("force", force)):
+        if not isinstance(value, bool):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise InvalidOption(f"{name} must be True or False, got {type(value).__name__}.")
+    return (" again" if again else "") + (" by force" if force else "")
+
+
 def _audited_name() -> str:
     return principal_name() or "code"
 

@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
 from actorjobs._admin.audit import suppress_entries
-from actorjobs._admin.bulk import Plan
+from actorjobs._admin.bulk import Plan, build_plan
 from actorjobs._admin.context import AdminContext
 from actorjobs._admin.filters import authorize_batch, check_string
 from actorjobs._admin.runs import LIST_LIMIT, MAX_PAGE_SIZE, Runs
@@ -37,10 +37,11 @@ from actorjobs._jobs.options.spec import check_tenant, check_text
 from actorjobs._jobs.options.unique import Unique, omit_defaults, payload_digest, unique_digest
 from actorjobs._jobs.tenant import current_tenant
 from actorjobs._jobs.versions.payloads import has_same_arguments
-from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
+from actorjobs._model.lifecycle import CANCELABLE, REOPENABLE, TERMINAL
 from actorjobs._model.run import (
     Accepted,
     BatchInfo,
+    BatchState,
     Envelope,
     Run,
     RunFilter,
@@ -380,8 +381,11 @@ class Batches:
     async def cancel(self, batch_id: str, *, reason: str | None = None) -> BatchInfo:
         """Cancel a batch with its runs and nested batches.
 
-        Runs that are waiting for the batch to succeed, or for its first failure, are
-        canceled too. The `finally_` callbacks are still dispatched.
+        That includes its dead letters, which may compensate as in `Runs.cancel`, but not the
+        unique runs that another caller shares. Runs that are waiting for the batch to
+        succeed, or for its first failure, are canceled too. The `finally_` callbacks are
+        still dispatched. A warning is logged if completed steps are not compensated, or if
+        a run is spared.
 
         Args:
             batch_id: The ID of the batch.
@@ -395,22 +399,31 @@ class Batches:
             InvalidOption: `reason` is not a string.
             PolicyDenied: The policy denies the `read` or `cancel` action.
         """
+        for note in await self._cancel(batch_id, reason=reason):
+            logger.warning("%s", note)
+        return await self.get(batch_id)
+
+    async def _cancel(self, batch_id: str, *, reason: str | None = None) -> Sequence[str]:
+        """Cancel a batch like `cancel`, and return the warnings."""
         info = await self.get(batch_id)
         await self._guard.require("cancel", "batch", tenant=info.tenant)
         reason = check_string(reason, "reason")
         await self._audit.record_start("cancel", f"batch {batch_id}", reason=reason, tenant=info.tenant)
-        if info.ended_at is None:
+        if info.state is not BatchState.SUCCEEDED:
             await self._store.batches.cancel(batch_id)
             self._resolver.schedule_check(batch_ids=[batch_id])
         dependent_reason = f"it waited for {batch_id}, which was canceled" + (f": {reason}" if reason else "")
+        cancellations = self._runs._cancellations
+        notes: list[str] = []
         with suppress_entries():
             for run_id in await self._store.dependencies.list_dependents(batch_id):
-                await self._runs._cancel_dependent(run_id, batch_id, dependent_reason)
+                await cancellations.cancel_dependent(run_id, batch_id, dependent_reason)
             for child_id in await self._store.batches.list_unfinished_children(batch_id):
-                await self.cancel(child_id, reason=reason)
+                notes += await self._cancel(child_id, reason=reason)
             for group_id in (batch_id, callback_batch_id("then", batch_id)):
-                await self._runs.cancel_many(batch=group_id, reason=reason)
-        return await self.get(batch_id)
+                plan = build_plan({"batch": group_id}, possible=CANCELABLE, default=CANCELABLE)
+                notes += (await cancellations.cancel_planned(plan, reason, spare_shared=True)).notes
+        return notes
 
     async def retry(self, batch_id: str, *, reason: str | None = None) -> BatchInfo:
         """Retry the dead-lettered, canceled and expired runs of a batch.
@@ -442,6 +455,8 @@ class Batches:
                 result = await self._runs._retry_planned(plan, reason)
         for run_id, message in result.failed:
             logger.warning("Retrying batch %s left run %s unchanged: %s", batch_id, run_id, message)
+        for note in result.notes:
+            logger.warning("%s", note)
         return await self.get(batch_id)
 
     async def _resume(self, batch_id: str, holds: AsyncExitStack) -> Sequence[str]:

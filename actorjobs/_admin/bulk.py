@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from actorjobs._admin.audit import AuditWriter, describe_criteria, suppress_entries
 from actorjobs._admin.filters import MIN_RATE, Criteria, authorize_listing, build_filter, has_criteria
@@ -61,20 +61,37 @@ class BulkResult:
     Except in a dry run, `matched - done - skipped` is the number of failures.
 
     Attributes:
-        matched: The number of runs that matched the filter, up to `limit`. For a
-            retry, this also counts the children that were included with their parents.
+        matched: The number of runs that matched the filter, until `limit` was reached. For
+            a retry, this also counts the children that were included with their parents.
         done: The number of runs that were changed. Always 0 in a dry run.
         skipped: The number of runs that needed no change, changed concurrently, were
             denied by the policy, or were not deleted because another run needs them.
         failed: The first 100 failures, as `(run ID, error message)` pairs. They include
-            the children that a retry or replay has skipped, because their parents have
-            stopped waiting for them.
+            the runs that a retry or replay has refused, such as obsolete runs.
+        notes: Warnings for the operator, as sentences. For example, a dry run of a
+            cancellation counts the dead letters, and a retry counts the dead-lettered
+            children and scheduled runs that it has left.
     """
 
     matched: int
     done: int = 0
     skipped: int = 0
     failed: tuple[tuple[str, str], ...] = ()
+    notes: tuple[str, ...] = ()
+
+
+class RunChange(NamedTuple):
+    """The result of an action on one run.
+
+    Attributes:
+        run: The run after the change.
+        children: The children that a retry has included.
+        notes: Warnings for the operator, as in `BulkResult`.
+    """
+
+    run: Run
+    children: Sequence[Run] = ()
+    notes: tuple[str, ...] = ()
 
 
 class BulkOptions(Criteria, total=False):
@@ -87,8 +104,8 @@ class BulkOptions(Criteria, total=False):
         rate: The maximum number of runs per second, at least 0.01. Unlimited by
             default.
         dry_run: Count the matching runs without changing them.
-        limit: The maximum number of runs to process. Unlimited by default. A retry can
-            exceed it to keep a run together with its failed children.
+        limit: The maximum number of runs to process, not counting failures. Unlimited
+            by default. A retry can exceed it to keep a run together with its failed children.
         on_progress: Called as `on_progress(processed, total)` after each group of up to
             200 runs.
     """
@@ -184,13 +201,20 @@ class _Tally:
     matched: int = 0
     done: int = 0
     skipped: int = 0
+    failures: int = 0
     failed: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
     to_revisit: list[str] = field(default_factory=list[str])
     out_of_turn: set[str] = field(default_factory=set[str])
     """The IDs of the runs that are processed before the scan by ID reaches them."""
 
+    @property
+    def processed(self) -> int:
+        """The number of runs that count toward the limit. Refused runs would fill it again in every repetition."""
+        return self.matched - self.failures
+
     def count(self, run_id: str, result: ItemResult) -> None:
         if isinstance(result, Exception):
+            self.failures += 1
             if len(self.failed) < MAX_REPORTED_FAILURES:
                 self.failed.append((run_id, str(result)))
         elif result:
@@ -212,11 +236,14 @@ class Bulk:
         self._guard = services.guard
         self._clock = services.clock
 
-    async def run(self, action: Action, plan: Plan, apply: BulkAction, *, reason: str | None = None) -> BulkResult:
+    async def run(
+        self, action: Action, plan: Plan, apply: BulkAction, *, reason: str | None = None, override: str = ""
+    ) -> BulkResult:
         """Execute the plan, skipping runs for which the policy denies `action`.
 
         Two audit entries are written. The first precedes any change, because the
-        process may die. The second records the number of changed runs.
+        process may die. The second records the number of changed runs. `override` is
+        appended to their target.
 
         Returns:
             The result of the operation.
@@ -230,7 +257,7 @@ class Bulk:
         if plan.dry_run:
             return await self._run(plan, tally)
         await self._merge_deferred()  # Otherwise, the filter would match payloads that have been replaced.
-        target = describe_criteria(where)
+        target = describe_criteria(where) + override
         tenant = only_name(where.tenant)
         interruption: str | None = "stopped early"
         await self._audit.record_start(action, target, reason=reason, tenant=tenant)
@@ -243,6 +270,14 @@ class Bulk:
             await self._audit.record_done(
                 f"{action} finished", target, runs=tally.done, reason=interruption, tenant=tenant
             )
+
+    async def count(self, action: Action, plan: Plan) -> int:
+        """Return the number of runs that a dry run of the plan matches."""
+
+        async def apply(_: Sequence[str]) -> Mapping[str, ItemResult]:
+            return {}
+
+        return (await self.run(action, replace(plan, dry_run=True, on_progress=None), apply)).matched
 
     def with_runs(self, plan: Plan, function: Callable[[Sequence[Run]], Awaitable[Sequence[ItemResult]]]) -> BulkAction:
         """Adapt an action that needs the runs themselves. Fetching them costs as much as most changes."""
@@ -298,20 +333,22 @@ class Bulk:
                     plan.on_progress(tally.matched, max(total, tally.matched))
 
         ordered = await self._list_ordered(plan) if plan.run_ids is None else plan.run_ids
-        size = _group_size(plan, 0)
-        for number, ids in enumerate(batched(ordered, size), start=1):
+        position = 0
+        while position < len(ordered):
             group_started = self._clock.monotonic()
+            ids = ordered[position : position + _group_size(plan, tally.processed)]
+            position += len(ids)
             await process(list(await self._fetch(plan, ids)), plan.apply_in_order or tally.apply)
             tally.out_of_turn.update(ids)
             if _is_full(plan, tally):
                 break
-            if number * size < len(ordered):
+            if position < len(ordered):
                 await self._throttle(plan, tally.matched, started, group_started)
         cursor = None
         while plan.run_ids is None and not _is_full(plan, tally):
             group_started = self._clock.monotonic()
             ids, cursor = await self._store.runs.list_ids(
-                plan.where, limit=_group_size(plan, tally.matched), cursor=cursor
+                plan.where, limit=_group_size(plan, tally.processed), cursor=cursor
             )
             await process([run_id for run_id in ids if run_id <= last_id], tally.apply)
             if cursor is None or cursor > last_id or _is_full(plan, tally):
@@ -327,13 +364,14 @@ class Bulk:
         included = defaultdict[str, list[str]](list)
         for other_id, run_id in (await plan.list_included(run_ids)).items():
             included[run_id].append(other_id)
-        size = _group_size(plan, tally.matched)
+        size = _group_size(plan, tally.processed)
         is_bounded = plan.rate is not None or plan.limit is not None
         weights: dict[str, int] = {}
         for run_id in run_ids:
             weight = 1 + len(included[run_id])
             if is_bounded and weight > size and await self._select_allowed(plan, tally, [run_id]):
                 # A run stays with the runs that it includes, unless they alone would exceed the rate or the limit.
+                # Backward, the deepest level comes first, and each level is in the order of its positions.
                 weights |= dict.fromkeys(reversed(included[run_id]), 1)
                 weight = 1
             weights[run_id] = weight
@@ -366,7 +404,7 @@ class Bulk:
         if plan.apply_in_order is None:
             return ()
         try:
-            return await self._store.runs.list_ordered(plan.where, plan.limit)
+            return await self._store.runs.list_ordered(plan.where)
         except ValueRejected:  # The filter has read a corrupt payload, which only paging can skip.
             return ()
 
@@ -430,9 +468,9 @@ def _pack(weights: Mapping[str, int], size: int) -> Sequence[Sequence[str]]:
 
 
 def _is_full(plan: Plan, tally: _Tally) -> bool:
-    return plan.limit is not None and tally.matched >= plan.limit
+    return plan.limit is not None and tally.processed >= plan.limit
 
 
-def _group_size(plan: Plan, matched: int) -> int:
+def _group_size(plan: Plan, processed: int) -> int:
     size = GROUP_SIZE if plan.rate is None else min(GROUP_SIZE, max(1, int(plan.rate * PACE_SECONDS)))
-    return size if plan.limit is None else min(size, plan.limit - matched)
+    return size if plan.limit is None else min(size, plan.limit - processed)

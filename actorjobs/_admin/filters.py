@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import fields, replace
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeAlias, TypedDict, TypeVar, cast
 
@@ -167,7 +167,7 @@ def has_criteria(where: RunFilter) -> bool:
     return any(getattr(where, name) not in (None, "", ("",), {}) for name in _CRITERIA)
 
 
-_CRITERIA = tuple(field.name for field in fields(RunFilter))
+_CRITERIA = tuple(Criteria.__annotations__)
 
 
 def to_utc(name: str, at: object) -> datetime | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
@@ -30,9 +30,9 @@ async def change(runtime: Runtime, action: str, selection: Selection, as_json: b
         return
     run_id = await runtime.runs.find(selection.run_id)
     changed: Run | RunHandle[Any] | None
-    children: list[Run] = []
+    children: Sequence[Run] = ()
     if action == "retry":
-        changed, *children = await runtime.runs._retry(run_id, **options)  # pyright: ignore[reportPrivateUsage]
+        changed, children, _ = await runtime.runs._retry(run_id, **options)  # pyright: ignore[reportPrivateUsage]
     else:
         changed = await ACTIONS[action].apply_to_one(runtime.runs, run_id, **options)
     run = await changed.run() if isinstance(changed, RunHandle) else changed

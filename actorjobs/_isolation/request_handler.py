@@ -108,8 +108,8 @@ class RequestHandler:
                 options = {name: request[name] for name in ("reason", "children", "force")}
                 return to_json(await self._dispatcher.runs.cancel(request["run_id"], **options))
             case "replay":
-                runs = self._dispatcher.runs
-                return await runs._replay_run(request["run_id"], delay=request["delay"], reason=request["reason"])
+                options = {name: request[name] for name in ("delay", "reason", "again", "force")}
+                return await self._dispatcher.runs._replay_run(request["run_id"], **options)
             case _:
                 raise KeyError(request["method"])
 

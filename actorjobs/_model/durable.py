@@ -119,6 +119,8 @@ class Entry(NamedTuple):
     due_at: datetime | None = None
     started_at: datetime | None = None
     role: str | None = None
+    is_shielded: bool | None = None
+    """`True` if a failed try was of a shielded step, which a cancellation would repeat instead of interrupting."""
 
     @property
     def is_compensation(self) -> bool:

@@ -374,7 +374,9 @@ class MemoryRuns:
             await self.cancel(child.run.id, reason=reason, children=True, force=force)
         return target.run
 
-    async def _replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
+    async def _replay_run(
+        self, run_id: str, *, delay: Any = None, reason: str | None = None, again: bool = False, force: bool = False
+    ) -> str:
         envelope = self[run_id].envelope
         run = self[run_id].run
         if run.state not in TERMINAL:

@@ -87,7 +87,9 @@ class RunReader(Protocol):
         self, run_id: str, *, reason: str | None = None, children: bool = False, force: bool = False
     ) -> Run: ...
 
-    async def _replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str: ...
+    async def _replay_run(
+        self, run_id: str, *, delay: Any = None, reason: str | None = None, again: bool = False, force: bool = False
+    ) -> str: ...
 
 
 class Dispatcher(Protocol):

@@ -44,6 +44,7 @@ class _OperationRow(TypedRow):
     total: int
     skipped: int
     failed: str | None
+    notes: str | None
     error: str | None
     stopped_by: str | None
     seen_at: datetime
@@ -93,6 +94,7 @@ class OperationStore(Repository):
         total: int,
         skipped: int = 0,
         failed: Sequence[tuple[str, str]] = (),
+        notes: Sequence[str] = (),
         error: str | None = None,
     ) -> None:
         """Record the final result. `failed` contains `(run ID, reason)` pairs."""
@@ -102,7 +104,7 @@ class OperationStore(Repository):
             text = sanitize_text(reason) or ""
             reasons[run_id] = text[:MAX_REASON_LENGTH]
         counts = {"runs": runs, "processed": processed, "total": total, "skipped": skipped}
-        errors = {"failed": encode(reasons), "error": sanitize_text(error)}
+        errors = {"failed": encode(reasons), "notes": encode(list(notes[:MAX_FAILURES])), "error": sanitize_text(error)}
         self._update(connection, operation_id, **counts, **errors, seen_at=now, ended_at=now)
 
     @writes
@@ -143,6 +145,7 @@ def _row_to_operation(stored: Values, now: datetime) -> Operation:
         total=row.total,
         skipped=row.skipped,
         failed=failed,
+        notes=tuple(read_json_column(values, "notes", list, []) or ()),
         error=error,
         stopped_by=row.stopped_by,
         ended_at=row.ended_at,

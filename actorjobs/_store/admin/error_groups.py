@@ -13,7 +13,7 @@ from sqlalchemy import ColumnElement, Connection, func, select
 from actorjobs._model.recovery import Remedy, list_remedies
 from actorjobs._model.run import Run, RunFilter, RunState
 from actorjobs._store.context import Repository, StoreContext, reads
-from actorjobs._store.durable.rewind import inspect_recoveries
+from actorjobs._store.lifecycle.advice import inspect_recoveries
 from actorjobs._store.reports import ErrorGroup
 from actorjobs._store.schema.columns import force_index, id_digits, max_id, min_id
 from actorjobs._store.schema.tables import LISTED_SQL, as_indexed, runs
@@ -85,7 +85,7 @@ class ErrorGroups(Repository):
         failed = {run.id: run for run in loaded if run.errors}
         samples = {group: [newest_dead[group]] for group in largest if group in newest_dead}
         remedies = self._find_remedies(connection, samples)
-        # One skipped child or compensated saga must not hide that the rest of its group can be retried.
+        # One obsolete run or compensated saga must not hide that the rest of its group can be retried.
         larger_samples = {
             group: _list_dead_letters(connection, group, conditions)
             for group in samples

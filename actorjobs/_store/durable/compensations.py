@@ -8,22 +8,32 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TypeAlias
 
-from sqlalchemy import Connection, select
+from sqlalchemy import ColumnElement, Connection, func, or_, select
 
 from actorjobs._model.callback_key import is_callback_key
-from actorjobs._model.durable import GENERATED_KEY, EffectKey, StepKind, step_digest
-from actorjobs._model.run import RunState
+from actorjobs._model.durable import GENERATED_KEY, EffectKey, StepKind, StepState, step_digest
+from actorjobs._model.run import BLOCKED_UNTIL, RunState
 from actorjobs._store.context import StoreContext
 from actorjobs._store.durable.rows import StepRow
 from actorjobs._store.schema.bulk import fetch_among
-from actorjobs._store.schema.columns import is_found
+from actorjobs._store.schema.columns import Values, is_found
 from actorjobs._store.schema.tables import runs, steps
 from actorjobs._store.sql.corruption import read_json, read_sanitized
 from actorjobs._store.sql.run_rows import follow_links
 from actorjobs._store.sql.run_types import RunId, RunStatus
 
 IS_COMPENSATION = steps.c.kind == StepKind.COMPENSATION.value
-HAS_COMPENSATED = is_found(select(steps.c.name).where(steps.c.run_id == runs.c.id, IS_COMPENSATION))
+_OF_RUN = select(steps.c.name).where(steps.c.run_id == runs.c.id)
+HAS_COMPENSATED = is_found(_OF_RUN.where(IS_COMPENSATION))
+MUST_COMPENSATE = (runs.c.state == RunState.DEAD_LETTERED.value) & or_(
+    runs.c.cancel_requested_at.is_not(None),
+    is_found(_OF_RUN.where(IS_COMPENSATION, steps.c.state != StepState.DONE.value)),
+)
+"""The SQL condition that a run was dead-lettered in a compensation, or on its way to a cancellation."""
+# A deferred run is blocked too, but only by its own commit. Unlike other blocked runs, it has a digest.
+_IS_UNBLOCKED = (runs.c.available_at < BLOCKED_UNTIL) | runs.c.unique_digest.is_not(None)
+OUTLASTS_KEY_EXPIRY = (runs.c.finished_at.is_(None) & _IS_UNBLOCKED) | MUST_COMPENSATE
+"""The SQL condition that a run keeps its idempotency key even after `key_expires_in`."""
 
 _Journal: TypeAlias = dict[str, StepRow]
 """The entries of a run in order, by `step_digest`."""
@@ -39,6 +49,7 @@ class _Relative(RunStatus):
     idempotency_key: str | None
     deduplication_key: str | None
     inserted_at: datetime
+    is_shared: bool | None
 
     @property
     def linked_ids(self) -> list[str]:
@@ -106,28 +117,57 @@ def find_compensating_children(
 def find_cancelable_children(
     context: StoreContext, connection: Connection, run_ids: Iterable[str]
 ) -> Sequence[RunStatus]:
-    """Return the children of these runs, except those that compensate or report a failure."""
+    """Return the children that share the fate of these runs."""
     query = _CHILDREN.where(runs.c.namespace == context.namespace)
-    children = _Relative.read_all(fetch_among(connection, query, runs.c.parent, run_ids))
+    return _select_cancelable(context, connection, fetch_among(connection, query, runs.c.parent, run_ids))
+
+
+def filter_cancelable(context: StoreContext, connection: Connection, run_ids: Iterable[str]) -> set[str]:
+    """Return the IDs of the runs among these that share the fate of their parents."""
+    rows = fetch_among(connection, _CHILDREN, runs.c.id, run_ids)
+    return {child.id for child in _select_cancelable(context, connection, rows)}
+
+
+def _select_cancelable(context: StoreContext, connection: Connection, rows: Sequence[Values]) -> list[_Relative]:
+    """Omit the children that compensate, report a failure, or do another caller's work too."""
+    children = [child for child in _Relative.read_all(rows) if not child.is_shared]
     family = _Family(context, connection, children)
     return [child for child in children if not family.is_callback(child) and not family.is_from_compensation(child)]
 
 
-class _Family:
-    """The ancestors and replays of some runs, with the journals of those that have compensated."""
+def find_dispatched_by(context: StoreContext, connection: Connection, run_id: str, names: Collection[str]) -> list[str]:
+    """Return the IDs of the unsuccessful children that these entries of a run have dispatched."""
+    parent = runs.alias("parent_runs")
+    continued_at = select(func.coalesce(parent.c.continued_at, parent.c.inserted_at)).where(parent.c.id == run_id)
+    query = _CHILDREN.where(
+        runs.c.state != RunState.SUCCEEDED.value, runs.c.inserted_at >= continued_at.scalar_subquery()
+    )
+    children = _Relative.read_all(fetch_among(connection, query, runs.c.parent, [run_id]))
+    family = _Family(context, connection, children, runs.c.id == run_id)
+    return [child.id for child in children if (origin := family.find_origin(child)) and origin.name in names]
 
-    def __init__(self, context: StoreContext, connection: Connection, children: Sequence[_Relative]) -> None:
+
+class _Family:
+    """The ancestors and replays of some runs, with the journals of those that meet a condition."""
+
+    def __init__(
+        self,
+        context: StoreContext,
+        connection: Connection,
+        children: Sequence[_Relative],
+        needs_journal: ColumnElement[bool] = HAS_COMPENSATED,
+    ) -> None:
         self._relatives: dict[str, _Relative] = {}
         level = children
         while ids := {run_id for run in level for run_id in run.linked_ids if run_id not in self._relatives}:
             level = _Relative.read_all(fetch_among(connection, _RELATIVES, runs.c.id, ids))
             self._relatives |= {run.id: run for run in level}
 
-        compensated = context.fetch_by_id(connection, _Relative, self._relatives, HAS_COMPENSATED)
-        rows = context.decrypt_rows(fetch_among(connection, _ENTRIES, steps.c.run_id, compensated))
+        journaled = context.fetch_by_id(connection, _Relative, self._relatives, needs_journal)
+        rows = context.decrypt_rows(fetch_among(connection, _ENTRIES, steps.c.run_id, journaled))
         self._journals: dict[str, _Journal] = {}
         for entry in read_sanitized(StepRow, steps, rows):
-            run = compensated[entry.run_id]
+            run = journaled[entry.run_id]
             digest = step_digest(run.deduplication_key or run.id, entry.name)
             self._journals.setdefault(run.id, {})[digest] = entry
 
@@ -135,9 +175,13 @@ class _Family:
         """Return `True` if a run is a failure callback, or a replay of one."""
         return is_callback_key(self._find_original(child).idempotency_key)
 
+    def find_origin(self, child: _Relative) -> StepRow | None:
+        """Return the entry of its parent that dispatched a run, if that journal is loaded."""
+        return self._find_origin(self._journals.get(child.parent or "", {}), child)
+
     def is_from_compensation(self, child: _Relative) -> bool:
         """Return `True` if a compensation of its parent has dispatched a run."""
-        origin = self._find_origin(self._journals.get(child.parent or "", {}), child)
+        origin = self.find_origin(child)
         return origin is not None and origin.is_compensation
 
     def find_compensated_ancestor(self, child: _Relative) -> str | None:

@@ -25,7 +25,6 @@ from actorjobs._model.durable import (
     Wait,
     WaitResult,
 )
-from actorjobs._model.recovery import Recovery
 from actorjobs._model.run import ErrorInfo, Outcome, RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import (
@@ -39,7 +38,6 @@ from actorjobs._store.context import (
 )
 from actorjobs._store.durable.children import abandon_awaited
 from actorjobs._store.durable.inbox import PENDING, REJECTED, adopt_messages
-from actorjobs._store.durable.rewind import load_recovery
 from actorjobs._store.durable.rows import StepRow, WaitRow
 from actorjobs._store.durable.waits import WaitGroup, find_deadlocks, unregister
 from actorjobs._store.durable.wakeups import SUSPENDED_STATES, find_ready_waits, find_wake_delays, wake_later
@@ -227,11 +225,6 @@ class JournalStore(TransactionalRepository):
         rows = read_claimed(connection, _HAS_JOURNAL, _HasJournal.read, _latest_attempts(fences))
         journaled = {row.id: bool(row.has_journal) for row in rows}
         return [journaled[fence.run_id] if fence.run_id in journaled else _missing_claim(fence) for fence in fences]
-
-    @reads
-    def recovery(self, connection: Connection, run_id: str) -> Recovery:
-        """Return the ways in which an operator may recover a run."""
-        return load_recovery(self._context, connection, run_id)
 
     def _to_entries(self, connection: Connection, rows: Sequence[_StoredEntry]) -> Mapping[str, list[Entry]]:
         """Return decrypted entries by run ID, with the results of awaited runs."""

@@ -31,6 +31,7 @@ class StepRow(TypedRow):
     started_at: datetime | None
     at: datetime
     role: str | None
+    is_shielded: bool | None
 
     @property
     def is_compensation(self) -> bool:

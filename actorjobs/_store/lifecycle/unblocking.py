@@ -167,7 +167,7 @@ _HAS_PENDING_DEPENDENCY = (
     .where(
         or_(
             upstream_runs.c.state.not_in([RunState.SUCCEEDED.value, *_CANCELS_DEPENDENTS]),
-            batches.c.state != BatchState.SUCCEEDED.value,
+            (batches.c.state != BatchState.SUCCEEDED.value) & batches.c.has_lost_run.is_(None),
         )
     )
     .correlate(dependencies)
@@ -446,19 +446,22 @@ class _UnmetDependency(TypedRow):
     depends_on_id: str
     run_state: str | None
     batch_id: str | None
+    has_lost_run: bool | None
 
     @property
     def final_outcome(self) -> str | None:
         """The wording for the reason why the dependency will never be met, or `None` if it still may be."""
         if self.batch_id is not None:
-            return None
+            return "can never succeed, because one of its runs was deleted" if self.has_lost_run else None
         if self.run_state is None:
             return "was deleted"
         return _CANCELS_DEPENDENTS.get(self.run_state)
 
 
 _UNMET = (
-    _UnmetDependency.select(dependencies, run_state=upstream_runs.c.state, batch_id=batches.c.id)
+    _UnmetDependency.select(
+        dependencies, run_state=upstream_runs.c.state, batch_id=batches.c.id, has_lost_run=batches.c.has_lost_run
+    )
     .select_from(WITH_UPSTREAM)
     .where(among(dependencies.c.dependent_id), IS_DECLARED)
     .where(or_(upstream_runs.c.state.is_(None), upstream_runs.c.state != RunState.SUCCEEDED.value))
@@ -540,6 +543,7 @@ def _start_unique(
             causes[run.id] = Cause(f"its unique key could not be acquired: {error}")
             continue
         dispatch.row["input_from"] = input_from
+        dispatch.row["batch"] = run.batch
         new.append(dispatch)
         if dispatch.envelope.run_at is not None:
             deferred_at[run.id] = run.inserted_at

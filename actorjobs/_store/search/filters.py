@@ -2,25 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import replace
 from datetime import UTC
-from typing import Any
+from typing import Any, TypeAlias
 
 import orjson
-from sqlalchemy import ColumnElement, and_, false, func, not_, or_, select
+from sqlalchemy import ColumnElement, Connection, and_, false, func, not_, or_, select
 
 from actorjobs._codec.encryption import ENCRYPTED
 from actorjobs._jobs.dispatch.stored_fields import unstorable
 from actorjobs._model.durable import GENERATED_KEY
 from actorjobs._model.run import RunFilter, RunState, as_names, expand_jobs, is_short_id
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.columns import has_short_id, id_ends_with
+from actorjobs._store.schema.bulk import fetch_ids
+from actorjobs._store.schema.columns import has_short_id, id_ends_with, unindexed
 from actorjobs._store.schema.tables import attempts, runs, steps
 from actorjobs._store.search.terms import Term, escape_json, field_texts, parse_search_terms, spellings
 from actorjobs._store.sql.dialect import Dialect
 
 FAILING = (RunState.DEAD_LETTERED, RunState.RETRYING)
+
+Selection: TypeAlias = RunFilter | Set[str]
+"""The runs of a bulk operation, as a filter or as IDs."""
 
 
 def with_implied_states(where: RunFilter) -> RunFilter:
@@ -40,6 +44,16 @@ def build_condition(context: StoreContext, where: RunFilter) -> ColumnElement[bo
     columns = _match_columns(context, with_implied_states(where))
     content = _match_content(context.dialect, where)
     return and_(runs.c.namespace == context.namespace, *columns, *_match_history(where), *content)
+
+
+def filter_selected(
+    context: StoreContext, connection: Connection, selection: Selection, run_ids: Iterable[str]
+) -> set[str]:
+    """Return the IDs among these that a bulk operation selects."""
+    if not isinstance(selection, RunFilter):
+        return {run_id for run_id in run_ids if run_id in selection}
+    query = select(runs.c.id).where(unindexed(build_condition(context, selection)))
+    return set(fetch_ids(connection, query, runs.c.id, run_ids))
 
 
 def _match_columns(context: StoreContext, where: RunFilter) -> Iterator[ColumnElement[bool]]:
@@ -73,6 +87,8 @@ def _match_history(where: RunFilter) -> Iterator[ColumnElement[bool]]:
         yield runs.c.finished_at >= where.finished_since.astimezone(UTC)
     if where.replayed is not None:
         yield runs.c.replayed_as.is_not(None) if where.replayed else runs.c.replayed_as.is_(None)
+    if where.is_replay is not None:
+        yield runs.c.replay_of.is_not(None) if where.is_replay else runs.c.replay_of.is_(None)
     if where.has_journal is not None:
         has_entry = select(steps.c.run_id).where(steps.c.run_id == runs.c.id).exists()
         yield has_entry if where.has_journal else not_(has_entry)

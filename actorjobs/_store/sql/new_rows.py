@@ -14,11 +14,11 @@ from actorjobs._codec import decode, encode
 from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._jobs.dispatch.stored_fields import STORED_FIELDS, to_stored_fields
 from actorjobs._jobs.limits.partition_key import PartitionKey
-from actorjobs._jobs.options.unique import unique_digest
+from actorjobs._jobs.options.unique import keeps_latest, unique_digest
 from actorjobs._model.payload_fingerprint import build_fingerprint
 from actorjobs._model.run import BLOCKED_UNTIL, Envelope, ReceivedEnvelope
 from actorjobs._model.unique_digest import UniqueDigest
-from actorjobs._model.work_key import derive_run_key
+from actorjobs._model.work_key import derive_run_key, hash_parts
 from actorjobs._store.schema.columns import EPOCH, UtcDateTime
 from actorjobs._store.schema.tables import OrderRank, runs
 from actorjobs.errors import ActorJobsError
@@ -56,6 +56,7 @@ class NewRow(TypedDict):
     costs: str | None
     fingerprint: str | None
     uniqueness_config: str | None
+    latest_key: str | None
     unique_digest: str | None
     insert_seq: int
     order_key: str | None
@@ -81,6 +82,7 @@ COLUMNS = (
     *STORED_FIELDS,
     "fingerprint",
     "uniqueness_config",
+    "latest_key",
     "unique_digest",
     "insert_seq",
     "order_key",
@@ -146,17 +148,27 @@ def envelope_to_row(envelope: Envelope) -> NewRow:
     is_compared = envelope.idempotency_key is not None or "body_digest" in vars(envelope)
     row["fingerprint"] = fingerprint(envelope, row["payload"]) if is_compared else None
     row["uniqueness_config"] = None
+    row["latest_key"] = None
     row["unique_digest"] = None
     unique = envelope.unique
     if unique is not None:
         digest = unique_digest(envelope)
         row["uniqueness_config"] = encode(unique, what="unique")
+        row["latest_key"] = derive_latest_key(envelope, digest)
         row["unique_digest"] = digest if unique.get("at") is None else digest_at(digest, unique, EPOCH)
     # Every run gets a number, because this process may not have the job's declaration.
     row["insert_seq"] = next(_insert_seq)
     row["order_key"] = PartitionKey.parse(envelope.partition_key).order_key
     row["order_rank"] = None if row["order_key"] is None else OrderRank.WAITING.value
     return row
+
+
+def derive_latest_key(envelope: Envelope, digest: str | None) -> str | None:
+    """Return the key that the payloads of a "keep the latest" run have in common, given its unique digest."""
+    # Without `by`, all runs of a key have the same payload.
+    if digest is None or not keeps_latest(envelope) or (envelope.unique or {}).get("by") is None:
+        return None
+    return hash_parts(envelope.job, envelope.tenant, digest)
 
 
 def fingerprint(envelope: Envelope, payload_json: str | None = None) -> str:

@@ -182,6 +182,7 @@ class RunRow(LockedRun, KeyedRun):
     fingerprint: str | None
     key_expires_at: datetime | None
     uniqueness_config: str | None
+    latest_key: str | None
     first_inserted_at: datetime | None
     has_stream: bool | None
     checkpoint: str | None
@@ -212,6 +213,9 @@ class RunRow(LockedRun, KeyedRun):
     canceled_with: str | None
     costs: str | None
     abandoned_on: str | None
+    key_taken_by: str | None
+    is_overtaken: bool | None
+    is_shared: bool | None
 
     @property
     def is_unique(self) -> bool:

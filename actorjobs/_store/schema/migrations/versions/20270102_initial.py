@@ -192,6 +192,7 @@ def _define_tables(types: _Types) -> dict[str, list[sa.Column[Any]]]:
             sa.Column("canceled_at", types.timestamp),
             sa.Column("deleted_done", sa.Integer, nullable=False, server_default="0"),
             sa.Column("deleted_failed", sa.Integer, nullable=False, server_default="0"),
+            sa.Column("has_lost_run", sa.Boolean),
         ],
         "actorjobs_dependencies": [
             sa.Column("depends_on_id", types.uuid, primary_key=True),
@@ -259,6 +260,7 @@ def _define_tables(types: _Types) -> dict[str, list[sa.Column[Any]]]:
             sa.Column("total", sa.Integer, nullable=False, server_default="0"),
             sa.Column("skipped", sa.Integer, nullable=False, server_default="0"),
             sa.Column("failed", types.text),
+            sa.Column("notes", types.text),
             sa.Column("error", types.text),
             sa.Column("stopped_by", types.string(128)),
             sa.Column("seen_at", types.timestamp, nullable=False),
@@ -303,6 +305,7 @@ def _define_tables(types: _Types) -> dict[str, list[sa.Column[Any]]]:
             sa.Column("fingerprint", types.string(200)),
             sa.Column("key_expires_at", types.timestamp),
             sa.Column("uniqueness_config", types.text),
+            sa.Column("latest_key", types.string(36)),
             sa.Column("first_inserted_at", types.timestamp),
             sa.Column("inserted_at", types.timestamp, nullable=False),
             sa.Column("insert_seq", sa.BigInteger, nullable=False, server_default="0"),
@@ -349,6 +352,9 @@ def _define_tables(types: _Types) -> dict[str, list[sa.Column[Any]]]:
             sa.Column("is_intermediate", sa.Boolean),
             sa.Column("costs", types.string(120)),
             sa.Column("abandoned_on", types.string(16)),
+            sa.Column("key_taken_by", types.uuid),
+            sa.Column("is_overtaken", sa.Boolean),
+            sa.Column("is_shared", sa.Boolean),
         ],
         "actorjobs_schedules": [
             sa.Column("namespace", types.string(64), primary_key=True),
@@ -415,6 +421,7 @@ def _define_tables(types: _Types) -> dict[str, list[sa.Column[Any]]]:
             sa.Column("started_at", types.timestamp),
             sa.Column("at", types.timestamp, nullable=False),
             sa.Column("role", types.string(16)),
+            sa.Column("is_shielded", sa.Boolean),
         ],
         "actorjobs_streams": [
             sa.Column("run_id", types.uuid, primary_key=True),
@@ -516,6 +523,7 @@ _INDEXES = {
             where="idempotency_key IS NOT NULL",
             unique=True,
         ),
+        _Index("actorjobs_runs_latest", "latest_key inserted_at", where="latest_key IS NOT NULL"),
         _Index(
             "actorjobs_runs_listed",
             "namespace state id error_group",

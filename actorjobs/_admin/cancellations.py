@@ -1,0 +1,204 @@
+"""Cancel runs, their successors, and their children, and report what a cancellation leaves undone."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from actorjobs._admin.audit import describe_override
+from actorjobs._admin.bulk import Bulk, BulkResult, ItemResult, Plan, RunChange
+from actorjobs._admin.context import AdminContext
+from actorjobs._model.lifecycle import REOPENABLE, UNFINISHED
+from actorjobs._model.principal import principal_name
+from actorjobs._model.run import Run, RunState, describe_state
+from actorjobs._store.records import RunSummary
+from actorjobs._support.sequences import batched
+from actorjobs._support.text import plural
+from actorjobs.errors import RunNotFound
+
+_PAGE_SIZE = 1000
+_MAX_NAMED_RUNS = 5
+
+
+class Cancellations:
+    """The operations behind `Runs.cancel`, `Runs.cancel_many`, and `Batches.cancel`."""
+
+    def __init__(self, context: AdminContext, bulk: Bulk) -> None:
+        services = context.services
+        self._store = services.store
+        self._guard = services.guard
+        self._events = services.events
+        self._registry = services.registry
+        self._audit = context.audit
+        self._bulk = bulk
+
+    async def list_targets(self, run: Run) -> Sequence[Run]:
+        """Return a run, followed by the successors that its cancellation reaches. The last one is canceled."""
+        # The application may have dispatched a run in place of the canceled one, so a repetition must spare it.
+        return [run] if run.state is RunState.CANCELED else await self._follow(run)
+
+    async def _follow(self, run: Run) -> Sequence[Run]:
+        """Return a run with its existing successors, in order."""
+        lineage = {run.id: run}
+        while run.state in REOPENABLE and run.replayed_as is not None and run.replayed_as not in lineage:
+            [successor] = await self._store.runs.resolve([run.replayed_as])
+            if isinstance(successor, RunNotFound):
+                break
+            run = lineage[run.replayed_as] = successor
+        return list(lineage.values())
+
+    async def cancel_one(self, named: Run, reason: str | None, *, children: bool, force: bool) -> RunChange:
+        """Cancel an authorized run, or its last successor.
+
+        Returns:
+            The canceled run, and the warnings.
+
+        Raises:
+            PolicyDenied: The policy denies the action on the successor or on a child. Nothing is canceled.
+        """
+        override = describe_override(force=force)
+        targets = await self.list_targets(named)
+        target = targets[-1]
+        if target is not named:
+            await self._guard.require_on("cancel", target)
+        descendants = await self._store.runs.list_descendants([run.id for run in targets] if children else [])
+        groups = list(batched(descendants.cancelable, _PAGE_SIZE))
+        for group in groups if self._guard.is_enabled else ():
+            for child in await self._store.runs.get_existing(group):
+                await self._guard.require_on("cancel", child)
+
+        changed = await self.cancel([target.id], reason, force=force, single=True)
+        run = changed.get(target.id)
+        if isinstance(run, Run):
+            await self._audit.record_for_run(run, "cancel", override, reason=reason)
+        else:
+            run = await self._store.runs.get(target.id)
+            if run.replayed_as != target.replayed_as and target.state is not RunState.CANCELED:
+                # It was superseded since it was read.
+                return await self.cancel_one(
+                    await self._store.runs.get(named.id), reason, children=children, force=force
+                )
+
+        uncompensated = await self._list_uncompensated(changed, force=force)
+        for group in groups:
+            changed = await self.cancel(group, reason, force=force)
+            uncompensated += await self._list_uncompensated(changed, force=force)
+            subject = f"the children of run {run.id} of {run.job}{override}"
+            await self._audit.record_done("cancel", subject, runs=len(changed), reason=reason, tenant=run.tenant)
+        notes = await self._describe_successors(named, run)
+        return RunChange(
+            run, notes=(*notes, *_describe_uncompensated(uncompensated), *_describe_shared(descendants.shared))
+        )
+
+    async def _describe_successors(self, named: Run, run: Run) -> list[str]:
+        """Name the other runs that stand for the work of a run that the caller has named."""
+        notes: list[str] = []
+        if run.id != named.id:
+            notes.append(f"Run {named.id} has been superseded, so the cancellation applies to run {run.id} instead.")
+        elif run.state is RunState.CANCELED and len(lineage := await self._follow(run)) > 1:
+            last = lineage[-1]
+            notes.append(
+                f"Run {run.id} was already canceled. Its successor, run {last.id}, {describe_state(last.state)}, "
+                "and was left unchanged."
+            )
+        if run.state is not RunState.SUCCEEDED and (taker_id := await self._store.runs.find_key_taker(run.id)):
+            notes.append(
+                f"Run {taker_id} has taken the expired idempotency key of run {run.id}, and was left unchanged."
+            )
+        return notes
+
+    async def cancel_dependent(self, run_id: str, dependency_id: str, reason: str) -> None:
+        """Cancel a run along with its dependency, so that a retry of the dependency restores it."""
+        await self._guard.require_on("cancel", await self._store.runs.get(run_id))
+        await self.cancel([run_id], reason, force=False, single=True, canceled_with=dependency_id)
+
+    async def cancel(
+        self,
+        run_ids: Sequence[str],
+        reason: str | None,
+        *,
+        force: bool,
+        single: bool = False,
+        canceled_with: str | None = None,
+    ) -> Mapping[str, Run | RunSummary]:
+        """Cancel authorized runs in one transaction, and return those that have changed, by ID."""
+        changed = await self._store.runs.cancel_many(
+            run_ids,
+            reason,
+            principal_name(),
+            force=force,
+            single=single,
+            canceled_with=canceled_with,
+            resolve_queue=self._registry.resolve_queue,
+        )
+        for run in changed.values():
+            event = "canceled" if run.state is RunState.CANCELED else "cancel_requested"
+            self._events.run_changed(event, run, reason=reason, by=principal_name(), force=force or None)
+        if force:  # Otherwise, the handlers record the cancellation of their waits.
+            await self._store.runs.abandon_children(list(changed))
+        return changed
+
+    async def cancel_planned(
+        self, plan: Plan, reason: str | None, *, force: bool = False, spare_shared: bool = False
+    ) -> BulkResult:
+        """Cancel the matching runs. `spare_shared` skips those that have absorbed a dispatch from outside."""
+        uncompensated: list[str] = []
+        shared: list[str] = []
+
+        async def apply(run_ids: Sequence[str]) -> Mapping[str, ItemResult]:
+            spared = await self._store.runs.list_shared(run_ids) if spare_shared else ()
+            shared.extend(spared)
+            changed = await self.cancel([run_id for run_id in run_ids if run_id not in spared], reason, force=force)
+            uncompensated.extend(await self._list_uncompensated(changed, force=force))
+            return dict.fromkeys(changed, True)
+
+        result = await self._bulk.run("cancel", plan, apply, reason=reason, override=describe_override(force=force))
+        if plan.dry_run:
+            return replace(result, notes=await self._describe_dead_letters(plan, force=force))
+        return replace(result, notes=(*_describe_uncompensated(uncompensated), *_describe_shared(shared)))
+
+    async def _list_uncompensated(self, changed: Mapping[str, Run | RunSummary], *, force: bool) -> list[str]:
+        """Return the canceled runs whose completed steps stand, unless the caller has asked for that."""
+        run_ids = [run_id for run_id, run in changed.items() if run.state is RunState.CANCELED and run.attempt]
+        return list(await self._store.runs.list_uncompensated(run_ids)) if run_ids and not force else []
+
+    async def _describe_dead_letters(self, plan: Plan, *, force: bool) -> tuple[str, ...]:
+        """Count the dead letters of a dry run, and explain how to spare them."""
+        states = plan.where.state or ()
+        if RunState.DEAD_LETTERED not in states:
+            return ()
+        dead_letters = replace(plan.where, state=(RunState.DEAD_LETTERED,))
+        count = await self._bulk.count("cancel", replace(plan, where=dead_letters))
+        if not count:
+            return ()
+        sentences = [f"This includes {'up to ' if plan.limit else ''}{plural(count, 'dead letter')}."]
+        if not force and dead_letters.has_journal is not False:
+            durable = await self._bulk.count("cancel", replace(plan, where=replace(dead_letters, has_journal=True)))
+            if durable:
+                sentences.append(f"{plural(durable, 'durable run')} among them may be resumed to compensate.")
+        if others := [state.value for state in states if state in UNFINISHED]:
+            options = " ".join(f"--state {state}" for state in others)
+            sentences.append(f"To spare the dead letters, pass state={others}, or {options}.")
+        return (" ".join(sentences),)
+
+
+def _describe_uncompensated(run_ids: Sequence[str]) -> list[str]:
+    if not run_ids:
+        return []
+    return [
+        f"The completed steps of {_name_runs(run_ids)} were not compensated, because the handler was not resumed. "
+        "Undo their effects yourself if necessary."
+    ]
+
+
+def _describe_shared(run_ids: Sequence[str]) -> list[str]:
+    if not run_ids:
+        return []
+    return [f"The cancellation spared {_name_runs(run_ids)}, which another caller has dispatched too."]
+
+
+def _name_runs(run_ids: Sequence[str]) -> str:
+    if len(run_ids) == 1:
+        return f"run {run_ids[0]}"
+    more = ", and others" if len(run_ids) > _MAX_NAMED_RUNS else ""
+    return f"{len(run_ids)} runs ({', '.join(run_ids[:_MAX_NAMED_RUNS])}{more})"

@@ -1,0 +1,78 @@
+"""Replay the groups of runs that a bulk replay selects."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+from actorjobs._admin.bulk import ItemResult
+from actorjobs._admin.retries import RefusedTicks
+from actorjobs._model.run import Run, RunState
+from actorjobs._store.lifecycle.replays import ReplayRefused
+from actorjobs._store.lifecycle.ticks import ScheduleBusy, get_schedule_name
+from actorjobs._store.search.filters import Selection
+from actorjobs._store.store import Store
+from actorjobs._support.sequences import batched
+from actorjobs.errors import ActorJobsError, PolicyDenied, RunNotFound, RunStateConflict, StoreUnavailable
+
+MAX_CONCURRENT_REPLAYS = 50
+
+
+class BulkReplay:
+    """The state of one bulk replay.
+
+    `replay` is `Runs._replay`, with the options that apply to every run. `selection` has
+    the runs of the operation, including those that have already been replayed.
+    """
+
+    def __init__(
+        self, store: Store, replay: Callable[..., Awaitable[object]], selection: Selection, *, again: bool
+    ) -> None:
+        self._store = store
+        self._replay = replay
+        self._selection = selection
+        self._again = again
+        self.ticks = RefusedTicks()
+
+    async def apply(self, group: Sequence[Run]) -> Sequence[ItemResult]:
+        """Replay runs concurrently, except for ticks, of which a schedule may accept only the first."""
+        if any(get_schedule_name(run.meta, run.parent) for run in group):
+            return await self.apply_in_order(group)
+        skips = await self._find_skips(group)
+        results: list[ItemResult] = []
+        for page in batched(group, MAX_CONCURRENT_REPLAYS):
+            results += await asyncio.gather(*(self._replay_one(run, skips) for run in page))
+        return results
+
+    async def apply_in_order(self, group: Sequence[Run]) -> Sequence[ItemResult]:
+        """Replay runs one at a time."""
+        skips = await self._find_skips(group)
+        results: list[ItemResult] = []
+        for run in group:
+            busy = self.ticks.errors.get(get_schedule_name(run.meta, run.parent) or "")
+            results.append(busy or await self._replay_one(run, skips))
+            self.ticks.record(results[-1:])
+        return results
+
+    async def _find_skips(self, group: Sequence[Run]) -> Mapping[str, str]:
+        run_ids = [run.id for run in group if self._is_repeated(run)]
+        return await self._store.runs.find_backfill_skips(run_ids, self._selection) if run_ids else {}
+
+    def _is_repeated(self, run: Run) -> bool:
+        return self._again and run.state is RunState.SUCCEEDED
+
+    async def _replay_one(self, run: Run, skips: Mapping[str, str]) -> ItemResult:
+        if run.id in skips:
+            return ReplayRefused(skips[run.id])
+        try:
+            # Another caller may be replaying or retrying the same runs concurrently.
+            await self._replay(run.id, again=self._is_repeated(run), only_if=run.state, in_bulk=True)
+        except StoreUnavailable:
+            raise
+        except (ReplayRefused, ScheduleBusy) as refusal:
+            return refusal
+        except (RunNotFound, RunStateConflict, PolicyDenied):
+            return False
+        except ActorJobsError as error:
+            return error
+        return True

@@ -1,0 +1,62 @@
+"""The reasons why a failed run is obsolete, and the overrides that apply to them.
+
+`find_obsolete` in `_store/lifecycle/obsolete.py` decides which reason applies to a run.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import NamedTuple
+
+
+class Reason(Enum):
+    """A reason, with its wording. `{}` stands for `Obsolescence.other_run`."""
+
+    SUCCESSOR = "run {} has superseded it"
+    DELETED_SUCCESSOR = "it had a successor, which may have done its work before it was deleted"
+    NEWER_PAYLOAD = "run {} has started with a newer payload"
+    DELETED_NEWER_PAYLOAD = "a run with a newer payload started before it was deleted"
+    KEY_REUSE = "run {} has taken its expired idempotency key"
+    DELETED_KEY_REUSE = "a later run took its expired idempotency key before it was deleted"
+    PARENT_CONTINUED = "its parent, run {}, stopped waiting for it, and may have done its work in another way"
+    PARENT_REWOUND = "its parent, run {}, was retried from a step before its dispatch"
+    PARENT_CANCELED = "its parent, run {}, was canceled"
+    PARENT_OBSOLETE = "its parent, run {}, is obsolete"
+    PARENT_DELETED = "its parent no longer needed it, or was deleted without succeeding"
+
+
+_OF_PARENT = {
+    Reason.PARENT_CONTINUED,
+    Reason.PARENT_REWOUND,
+    Reason.PARENT_CANCELED,
+    Reason.PARENT_OBSOLETE,
+    Reason.PARENT_DELETED,
+}
+
+
+class Obsolescence(NamedTuple):
+    """The reason why the work of a failed run may be done or no longer wanted.
+
+    Attributes:
+        reason: The first reason that applies. Those that concern the parent come last.
+        other_run: The existing run that stands for the work, or the parent.
+    """
+
+    reason: Reason
+    other_run: str | None = None
+
+    @property
+    def concerns_parent(self) -> bool:
+        return self.reason in _OF_PARENT
+
+    @property
+    def is_overtaken(self) -> bool:
+        return self.reason in (Reason.NEWER_PAYLOAD, Reason.DELETED_NEWER_PAYLOAD)
+
+    def allows_force(self, *, in_bulk: bool = False) -> bool:
+        """Return `True` if `force=True` overrides the reason."""
+        return self.concerns_parent if in_bulk else self.reason is not Reason.SUCCESSOR
+
+    def describe(self) -> str:
+        """Return the reason as a clause."""
+        return self.reason.value.format(self.other_run)

@@ -1,0 +1,86 @@
+"""Decide which of the locked, failed runs of a retry may be reopened."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+from sqlalchemy import Connection
+
+from actorjobs._model.obsolescence import Reason
+from actorjobs._store.context import StoreContext
+from actorjobs._store.durable.rewind import check_retries
+from actorjobs._store.lifecycle.advice import describe_obsolete, find_obsolete_children, inspect_recoveries
+from actorjobs._store.lifecycle.obsolete import find_obsolete
+from actorjobs._store.lifecycle.ticks import ScheduleBusy, claim_schedules
+from actorjobs._store.search.filters import Selection
+from actorjobs._store.sql.run_types import RunRow
+from actorjobs.errors import DuplicateRun, RunStateConflict
+
+Refusals: TypeAlias = dict[str, DuplicateRun | RunStateConflict]
+"""The errors that prevent retries, by run ID."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RetryScope:
+    """The options of a retry that decide which runs it may reopen.
+
+    Attributes:
+        force: Whether to retry the selected runs even if they are obsolete.
+        selection: All runs of a bulk retry, or `None` for a retry by ID.
+        busy_schedules: The schedules that have refused an earlier group's tick, by name.
+    """
+
+    force: bool = False
+    selection: Selection | None = None
+    busy_schedules: dict[str, ScheduleBusy] = field(default_factory=dict[str, ScheduleBusy])
+
+
+def check_reopening(
+    context: StoreContext,
+    connection: Connection,
+    rows: Sequence[RunRow],
+    selected_ids: Collection[str],
+    scope: RetryScope,
+    from_step: str | None = None,
+) -> Refusals:
+    """Return the refusals among the selected runs and their included children, and reserve the others' schedules."""
+    refusals = _refuse_obsolete(context, connection, rows, selected_ids, scope)
+    if not (scope.force and from_step is not None):  # Otherwise, the caller asserts that nothing was undone.
+        conflicts = check_retries(context, connection, [row.id for row in rows if row.id not in refusals], from_step)
+        refusals |= conflicts
+        if conflicts and from_step is None:
+            refusals |= _explain_conflicts(context, connection, conflicts)
+    accepted = [row for row in rows if row.id not in refusals]
+    return refusals | claim_schedules(context, connection, accepted, scope.busy_schedules)
+
+
+def _refuse_obsolete(
+    context: StoreContext,
+    connection: Connection,
+    rows: Sequence[RunRow],
+    selected_ids: Collection[str],
+    scope: RetryScope,
+) -> Refusals:
+    obsolete = find_obsolete_children(context, connection, [row.id for row in rows if row.id not in selected_ids])
+    for run_id, obsolescence in find_obsolete(context, connection, selected_ids, scope.selection).items():
+        if not (scope.force and obsolescence.allows_force(in_bulk=scope.selection is not None)):
+            obsolete[run_id] = obsolescence
+    refusals: Refusals = {}
+    for run_id, message in describe_obsolete(context, connection, obsolete).items():
+        reason, other_run = obsolete[run_id]
+        if reason is Reason.SUCCESSOR:
+            refusals[run_id] = DuplicateRun(message, run_id=other_run or "")
+        else:
+            refusals[run_id] = RunStateConflict(message)
+    return refusals
+
+
+def _explain_conflicts(context: StoreContext, connection: Connection, run_ids: Collection[str]) -> Refusals:
+    """Give the runs that need another run the same advice as `explain`, because that run may be obsolete."""
+    return {
+        run_id: RunStateConflict(f"Run {run_id} cannot be retried. {recovery.advice}")
+        for run_id, recovery in inspect_recoveries(context, connection, run_ids).items()
+        if recovery.failed_run is not None and recovery.obsolescence is None
+    }
