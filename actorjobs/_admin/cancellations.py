@@ -85,27 +85,11 @@ class Cancellations:
             uncompensated += await self._list_uncompensated(changed, force=force)
             subject = f"the children of run {run.id} of {run.job}{override}"
             await self._audit.record_done("cancel", subject, runs=len(changed), reason=reason, tenant=run.tenant)
-        notes = await self._describe_successors(named, run)
+        *_, last = await self._follow(run)
+        notes = describe_successors(named.id, run, last, await self._store.runs.find_key_taker(run.id))
         return RunChange(
             run, notes=(*notes, *_describe_uncompensated(uncompensated), *_describe_shared(descendants.shared))
         )
-
-    async def _describe_successors(self, named: Run, run: Run) -> list[str]:
-        """Name the other runs that stand for the work of a run that the caller has named."""
-        notes: list[str] = []
-        if run.id != named.id:
-            notes.append(f"Run {named.id} has been superseded, so the cancellation applies to run {run.id} instead.")
-        elif run.state is RunState.CANCELED and len(lineage := await self._follow(run)) > 1:
-            last = lineage[-1]
-            notes.append(
-                f"Run {run.id} was already canceled. Its successor, run {last.id}, {describe_state(last.state)}, "
-                "and was left unchanged."
-            )
-        if run.state is not RunState.SUCCEEDED and (taker_id := await self._store.runs.find_key_taker(run.id)):
-            notes.append(
-                f"Run {taker_id} has taken the expired idempotency key of run {run.id}, and was left unchanged."
-            )
-        return notes
 
     async def cancel_dependent(self, run_id: str, dependency_id: str, reason: str) -> None:
         """Cancel a run along with its dependency, so that a retry of the dependency restores it."""
@@ -180,6 +164,31 @@ class Cancellations:
             options = " ".join(f"--state {state}" for state in others)
             sentences.append(f"To spare the dead letters, pass state={others}, or {options}.")
         return (" ".join(sentences),)
+
+
+def describe_successors(named_id: str, run: Run, last: Run, taker_id: str | None) -> list[str]:
+    """Name the other runs that stand for the work of a run whose cancellation was requested.
+
+    Args:
+        named_id: The ID of the run that the caller has named.
+        run: The run that the cancellation applied to.
+        last: The last successor of `run`, or `run` itself.
+        taker_id: The ID of the run that has taken the expired idempotency key of `run`, if any.
+
+    Returns:
+        The warnings for the caller.
+    """
+    notes: list[str] = []
+    if run.id != named_id:
+        notes.append(f"Run {named_id} has been superseded, so the cancellation applies to run {run.id} instead.")
+    elif last.id != run.id:
+        notes.append(
+            f"Run {run.id} was already canceled. Its successor, run {last.id}, {describe_state(last.state)}, "
+            "and was left unchanged."
+        )
+    if taker_id is not None:
+        notes.append(f"Run {taker_id} has taken the expired idempotency key of run {run.id}, and was left unchanged.")
+    return notes
 
 
 def _describe_uncompensated(run_ids: Sequence[str]) -> list[str]:

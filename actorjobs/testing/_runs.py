@@ -15,13 +15,17 @@ from datetime import UTC, datetime
 from operator import attrgetter
 from typing import Any
 
+from actorjobs._admin.audit import describe_override
+from actorjobs._admin.cancellations import describe_successors
 from actorjobs._codec import decode, encode
 from actorjobs._jobs.dispatch.chain import find_foreign_links
 from actorjobs._jobs.dispatch.request import run_failed_error
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.versions.links import merge_result
 from actorjobs._model.durable import check_run_id
-from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING, is_result_rejected
+from actorjobs._model.lifecycle import CANCELABLE, REOPENABLE, TERMINAL, is_result_rejected
+from actorjobs._model.obsolescence import Obsolescence, Reason
+from actorjobs._model.recovery import Recovery, advise_obsolete, check_replay
 from actorjobs._model.run import (
     BLOCKED_UNTIL,
     Accepted,
@@ -37,7 +41,13 @@ from actorjobs._model.run import (
 )
 from actorjobs._model.streams import StreamEntry, parse_after, without_retracted
 from actorjobs._model.unset_fields import carry_unset
-from actorjobs._model.work_key import REUSED_KEY_WARNING, Renewal, derive_run_key, derive_successor_key
+from actorjobs._model.work_key import (
+    REUSED_KEY_WARNING,
+    UNEXPIRED_KEY_NOTE,
+    Renewal,
+    derive_run_key,
+    derive_successor_key,
+)
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, envelope_to_row
 from actorjobs.errors import (
     DuplicateRun,
@@ -45,6 +55,7 @@ from actorjobs.errors import (
     InvalidOption,
     ResultTimeout,
     RunNotFound,
+    RunStateConflict,
 )
 
 logger = logging.getLogger("actorjobs.store")
@@ -77,6 +88,9 @@ class MemoryRun:
         self.envelope = envelope
         self.fingerprint: str | None = row["fingerprint"]
         self.key_expires_at: datetime | None = row["key_expires_at"]
+        self.latest_key: str | None = row["latest_key"]
+        self.key_taken_by: str | None = None
+        self.is_shared = False
         if envelope.after:
             state = RunState.SCHEDULED
             available_at = BLOCKED_UNTIL
@@ -103,6 +117,9 @@ class MemoryRun:
         self.stream: list[StreamEntry] = []
         self.history: list[HistoryEntry] = []
         self.record("accepted", self.run.state)
+
+    def has_overdue_key(self, now: datetime) -> bool:
+        return self.key_expires_at is not None and self.key_expires_at <= now
 
     def update(self, **changes: Any) -> None:
         self.run = replace(self.run, **changes)
@@ -176,11 +193,14 @@ class MemoryRuns:
         """Resolve each envelope to a new or an existing run, atomically."""
         results: list[Accepted] = []
         resolved: dict[str, str] = {}
+        held = self._find_held(envelopes)
         with ExitStack() as undo:
             for envelope in envelopes:
                 # An earlier link of a chain may have resolved to an existing run.
                 after = tuple(link.model_copy(update={"id": resolved.get(link.id, link.id)}) for link in envelope.after)
-                accepted = self._add(MemoryRun(envelope.model_copy(update={"after": after})))
+                accepted = self._add(
+                    MemoryRun(envelope.model_copy(update={"after": after})), is_held=envelope.id in held
+                )
                 if not accepted.existing:
                     undo.callback(self.discard, envelope.id)
                 resolved[envelope.id] = accepted.run_id
@@ -193,10 +213,24 @@ class MemoryRuns:
             undo.pop_all()
         return results
 
+    def _find_held(self, envelopes: Sequence[Envelope]) -> set[str]:
+        """Return the IDs of the envelopes whose keys cannot expire yet. The links of a chain expire together."""
+        heads: dict[str, str] = {}
+        held_heads: set[str] = set()
+        for envelope in envelopes:
+            heads[envelope.id] = heads.get(envelope.after[-1].id, envelope.id) if envelope.after else envelope.id
+            first = (
+                None if envelope.idempotency_key is None else self._find_latest(MemoryRun(envelope), "idempotency_key")
+            )
+            run = first and self._follow(first.run.id).run
+            if run and run.state not in TERMINAL and not run.is_blocked:
+                held_heads.add(heads[envelope.id])
+        return {run_id for run_id, head in heads.items() if head in held_heads}
+
     def _read_key(self, run_id: str) -> str | None:
         return self[run_id].run.idempotency_key
 
-    def _add(self, new: MemoryRun) -> Accepted:
+    def _add(self, new: MemoryRun, *, is_held: bool) -> Accepted:
         envelope = new.envelope
         if envelope.batch is not None:
             raise NeedsHarness("batches")
@@ -205,15 +239,25 @@ class MemoryRuns:
         if envelope.id in self._runs:
             return Accepted(run_id=envelope.id, existing=True)
         first = self._find_latest(new, "idempotency_key")
-        holder = first and self._find_key_holder(first, new)
-        existing = holder if holder and not _frees_key(holder, envelope) else self._find_duplicate(new)
-        if existing is not None:
-            return Accepted(run_id=existing.run.id, existing=True)
+        is_expired = first is not None and first.has_overdue_key(new.run.inserted_at) and not is_held
+        holder = None if first is None or is_expired else self._find_key_holder(first, new)
+        if holder and not _frees_key(holder, envelope):
+            return Accepted(run_id=holder.run.id, existing=True)
+        earlier = first and self._follow(first.run.id)
+        duplicate = self._find_duplicate(new)
         predecessor = holder or self._runs.get(envelope.replay_of or "")
-        if predecessor is not None and predecessor.has_journal:
+        repeated = earlier or predecessor
+        if duplicate is None and repeated and repeated.has_journal and repeated.run.state is not RunState.SUCCEEDED:
             raise NeedsHarness("repeating a durable run")
-        if first is not None:
-            _follow_key(self._follow(first.run.id), new)
+        if is_expired and earlier and earlier.run.state in REOPENABLE:
+            earlier.key_taken_by = (duplicate or new).run.id
+        if duplicate is not None:
+            duplicate.is_shared |= duplicate.run.parent != envelope.parent
+            return Accepted(run_id=duplicate.run.id, existing=True)
+        if earlier is not None:
+            _follow_key(earlier, new, is_expired=is_expired)
+        elif predecessor is not None:
+            new.latest_key = predecessor.latest_key
         if predecessor is not None:
             predecessor.update(replayed_as=envelope.id)
             self._predecessors[envelope.id] = predecessor
@@ -231,15 +275,14 @@ class MemoryRuns:
         candidates = () if getattr(new.run, key) is None else reversed(self._runs.values())
         return next((other for other in candidates if identify(other.run) == identify(new.run)), None)
 
-    def _find_key_holder(self, first: MemoryRun, new: MemoryRun) -> MemoryRun | None:
-        """Return the run that now does the work of `first`, unless its key has expired."""
-        if first.key_expires_at is not None and first.key_expires_at <= new.run.inserted_at:
-            return None
+    def _find_key_holder(self, first: MemoryRun, new: MemoryRun) -> MemoryRun:
+        """Return the run that now does the work of `first`, whose key has not expired."""
         holder = self._follow(first.run.id)
         if first.fingerprint != new.fingerprint and not _frees_key(holder, new.envelope):
+            note = f" {UNEXPIRED_KEY_NOTE}" if first.has_overdue_key(new.run.inserted_at) else ""
             raise IdempotencyConflict(
                 f"The idempotency key is already used by run {first.run.id} of {new.run.job}, which has a different "
-                "payload. Use a new key for new work.",
+                f"payload. Use a new key for new work.{note}",
                 run_id=first.run.id,
             )
         return holder
@@ -275,6 +318,8 @@ class MemoryRuns:
         if predecessor is not None and predecessor.run.replayed_as == run_id:
             predecessor.update(replayed_as=None)
         for other in self._runs.values():
+            if other.key_taken_by == run_id:
+                other.key_taken_by = None
             if other.history[-1].detail.get("to") == run_id:
                 other.history.pop()
                 other.update(idempotency_key=other.envelope.idempotency_key)
@@ -364,34 +409,87 @@ class MemoryRuns:
     async def cancel(
         self, run_id: str, *, reason: str | None = None, children: bool = False, force: bool = False
     ) -> Run:
-        target = self[run_id]
-        if self.is_running(run_id) or (target.run.state in WAITING and target.has_journal and not force):
-            raise NeedsHarness("canceling a handler that has started")
-        if target.run.state in WAITING:
-            target.enter(RunState.CANCELED, "canceled", reason=reason)
-            self.unblock()
-        for child in [other for other in self._runs.values() if children and other.run.parent == run_id]:
-            await self.cancel(child.run.id, reason=reason, children=True, force=force)
+        describe_override(force=force)
+        lineage = [self[run_id]]
+        while lineage[0].run.state is not RunState.CANCELED and lineage[-1] is not self._follow(run_id):
+            lineage.append(self[lineage[-1].run.replayed_as or ""])
+        target = lineage[-1]
+        self._cancel(target, reason, force=force)
+        self._canceled_with.pop(target.run.id, None)
+        parent_ids = {stored.run.id for stored in lineage} if children else set[str]()
+        while level := [
+            other for other in self._runs.values() if other.run.parent in parent_ids and not other.is_shared
+        ]:
+            for child in level:
+                self._cancel(child, reason, force=force)
+            parent_ids = {child.run.id for child in level}
+        taker_id = target.key_taken_by and self._follow(target.key_taken_by).run.id
+        for note in describe_successors(run_id, target.run, self._follow(run_id).run, taker_id):
+            logger.warning("%s", note)
         return target.run
+
+    def _cancel(self, target: MemoryRun, reason: str | None, *, force: bool) -> None:
+        if target.run.state not in CANCELABLE or target.run.replayed_as is not None:
+            return
+        if target.run.state is RunState.RUNNING or (target.has_journal and not force):
+            raise NeedsHarness("canceling a handler that has started")
+        target.enter(RunState.CANCELED, "canceled", reason=reason, failed_at=None)
+        self.unblock()
+
+    def _find_obsolescence(self, stored: MemoryRun) -> Obsolescence | None:
+        """Return the reason why a failed run is obsolete, as `find_obsolete` does in a store."""
+        run = stored.run
+        if run.replayed_as is not None:
+            return Obsolescence(Reason.SUCCESSOR, self._follow(run.id).run.id)
+        for other in reversed(self._runs.values()):
+            is_newer = self._find_original(other).run.id > self._find_original(stored).run.id
+            if (
+                stored.latest_key is not None
+                and other.latest_key == stored.latest_key
+                and other.run.attempt
+                and is_newer
+            ):
+                return Obsolescence(Reason.NEWER_PAYLOAD, other.run.id)
+        if taker_id := stored.key_taken_by or self._find_original(stored).key_taken_by:
+            return Obsolescence(Reason.KEY_REUSE, self._follow(taker_id).run.id)
+        parent = self._runs.get(run.parent or "")
+        if parent is not None and parent.has_journal and not stored.is_shared:
+            raise NeedsHarness("replaying the failed child of a durable run")
+        return None
+
+    def _find_original(self, stored: MemoryRun) -> MemoryRun:
+        """Return the first of the failed runs whose work a replay does, or else the run itself."""
+        original = self._runs.get(stored.run.replay_of or "")
+        return self._find_original(original) if original and original.run.state in REOPENABLE else stored
 
     async def _replay_run(
         self, run_id: str, *, delay: Any = None, reason: str | None = None, again: bool = False, force: bool = False
     ) -> str:
+        describe_override(again=again, force=force)
         envelope = self[run_id].envelope
         run = self[run_id].run
-        if run.state not in TERMINAL:
-            raise NeedsHarness("replaying an unfinished run")
+        obsolescence = self._find_obsolescence(self[run_id]) if run.state in REOPENABLE else None
+        if obsolescence is not None and not (force and obsolescence.allows_force()):
+            is_dead_letter = run.state is RunState.DEAD_LETTERED
+            raise RunStateConflict(advise_obsolete(run_id, obsolescence, Recovery(), is_dead_letter=is_dead_letter))
+        replay_id = new_id()
+        key = derive_run_key(envelope) or run_id
         changes = dict.fromkeys(("idempotency_key", "key_expires_in", "run_at", "expires_in", "unique")) | {
-            "id": new_id(),
+            "id": replay_id,
             "replay_of": run_id,
-            "deduplication_key": derive_run_key(envelope) or run_id,
+            "replay_again": again,
+            "replay_force": force,
+            "deduplication_key": derive_successor_key(replay_id, key, Renewal.AGAIN) if again else key,
             "delay": delay,
             "meta": envelope.meta if reason is None else envelope.meta | {"replay_reason": reason},
         }
         if run.available_at < BLOCKED_UNTIL:  # Otherwise, the replay inherits the dependencies.
             changes |= {"payload": run.payload, "unset_fields": run.unset_fields}
             changes |= {"after": (), "run_at": run.available_at if delay is None else None}
-        return (await self._dispatch(envelope.model_copy(update=changes))).run_id
+        replay = envelope.model_copy(update=changes)
+        if refusal := check_replay(replay, run.state, run.replayed_as, has_successor=run.replayed_as is not None):
+            raise RunStateConflict(refusal)
+        return (await self._dispatch(replay)).run_id
 
 
 def _frees_key(holder: MemoryRun, envelope: Envelope) -> bool:
@@ -399,12 +497,12 @@ def _frees_key(holder: MemoryRun, envelope: Envelope) -> bool:
     return holder.run.state in REOPENABLE and on_failed_key == "new"
 
 
-def _follow_key(earlier: MemoryRun, new: MemoryRun) -> None:
+def _follow_key(earlier: MemoryRun, new: MemoryRun, *, is_expired: bool) -> None:
     """Choose the `ctx.idempotency_key` of a run that takes over the idempotency key of an earlier run."""
-    # A run that has succeeded gives up its key only when the key expires.
-    renewal = Renewal.EXPIRED if earlier.run.state is RunState.SUCCEEDED else None
+    is_edited = earlier.run.payload != new.run.payload
+    renewal = Renewal.EXPIRED if is_expired and (is_edited or earlier.run.state not in REOPENABLE) else None
     key = derive_successor_key(earlier.run.id, earlier.envelope.deduplication_key, renewal)
     if key is not None:
         new.envelope = new.envelope.model_copy(update={"deduplication_key": key})
-    if renewal is None and earlier.run.payload != new.run.payload:
+    if renewal is None and is_edited:
         logger.warning(REUSED_KEY_WARNING, new.run.id, earlier.run.id)
