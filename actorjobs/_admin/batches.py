@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
 from actorjobs._admin.audit import suppress_entries
-from actorjobs._admin.bulk import Plan, build_plan
+from actorjobs._admin.bulk import Plan, build_plan, group_failures
 from actorjobs._admin.context import AdminContext
 from actorjobs._admin.filters import authorize_batch, check_string
 from actorjobs._admin.runs import LIST_LIMIT, MAX_PAGE_SIZE, Runs
@@ -444,6 +444,12 @@ class Batches:
             InvalidOption: `reason` is not a string.
             PolicyDenied: The policy denies the `read` or `retry` action.
         """
+        for note in await self._retry(batch_id, reason=reason):
+            logger.warning("%s", note)
+        return await self.get(batch_id)
+
+    async def _retry(self, batch_id: str, *, reason: str | None = None) -> Sequence[str]:
+        """Retry a batch like `retry`, and return the warnings."""
         info = await self.get(batch_id)
         await self._guard.require("retry", "batch", tenant=info.tenant)
         reason = check_string(reason, "reason")
@@ -453,11 +459,11 @@ class Batches:
             plan = Plan(where=RunFilter(state=tuple(REOPENABLE)), run_ids=run_ids)
             with suppress_entries():
                 result = await self._runs._retry_planned(plan, reason)
-        for run_id, message in result.failed:
-            logger.warning("Retrying batch %s left run %s unchanged: %s", batch_id, run_id, message)
-        for note in result.notes:
-            logger.warning("%s", note)
-        return await self.get(batch_id)
+        refusals: list[str] = []
+        for message, (run_id, *others) in group_failures(result.failed, result.notes).items():
+            more = f" and {len(others)} more" if others else ""
+            refusals.append(f"Retrying batch {batch_id} left run {run_id}{more} unchanged: {message}")
+        return [*refusals, *result.notes]
 
     async def _resume(self, batch_id: str, holds: AsyncExitStack) -> Sequence[str]:
         """Hold and resume a batch and its unfinished descendants. Return their IDs, innermost first."""

@@ -8,7 +8,7 @@ concurrently are skipped.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, NamedTuple, TypeAlias
@@ -130,6 +130,8 @@ class Plan:
     """The action for runs with an `Ordered` key, which then go first, sorted by position."""
     run_ids: Sequence[str] | None = None
     """The only runs to process, in this order. Of `where`, only the states then apply."""
+    target: str | None = None
+    """The description of the runs in the audit log. Defaults to the criteria."""
     revisits_skipped: bool = False
     """Whether to try skipped runs again at the end, because a later group may free them."""
     list_included: Callable[[Sequence[str]], Awaitable[Mapping[str, str]]] | None = None
@@ -167,6 +169,15 @@ def build_plan(options: BulkOptions, *, possible: Collection[RunState], default:
             f"This operation does not apply to {invalid[0]} runs. Expected one of these states: {allowed}."
         )
     return Plan(where=where, **settings)
+
+
+def group_failures(failed: Iterable[tuple[str, str]], notes: Sequence[str]) -> Mapping[str, Sequence[str]]:
+    """Return the IDs of the failed runs by error message, omitting the messages that a note contains."""
+    groups = defaultdict[str, list[str]](list)
+    for run_id, message in failed:
+        if not any(message in note for note in notes):
+            groups[message].append(run_id)
+    return groups
 
 
 def exclude_replayed(plan: Plan) -> Plan:
@@ -257,7 +268,7 @@ class Bulk:
         if plan.dry_run:
             return await self._run(plan, tally)
         await self._merge_deferred()  # Otherwise, the filter would match payloads that have been replaced.
-        target = describe_criteria(where) + override
+        target = (plan.target or describe_criteria(where)) + override
         tenant = only_name(where.tenant)
         interruption: str | None = "stopped early"
         await self._audit.record_start(action, target, reason=reason, tenant=tenant)
@@ -310,7 +321,11 @@ class Bulk:
         return await self._count(replace(plan, where=replace(plan.where, has_journal=True))) > 0
 
     async def _count(self, plan: Plan) -> int:
-        count = sum((await self._store.runs.count_by_state(plan.where)).values())
+        if plan.run_ids is None:
+            count = sum((await self._store.runs.count_by_state(plan.where)).values())
+        else:
+            states = await self._store.runs.states(plan.run_ids)
+            count = sum(state in (plan.where.state or ()) for state in states.values())
         return count if plan.limit is None else min(count, plan.limit)
 
     async def _process_all(self, plan: Plan, last_id: str, tally: _Tally) -> BulkResult:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from actorjobs._admin.audit import describe_override
 from actorjobs._admin.bulk import Bulk, BulkResult, ItemResult, Plan, RunChange
@@ -18,6 +19,13 @@ from actorjobs.errors import RunNotFound
 
 _PAGE_SIZE = 1000
 _MAX_NAMED_RUNS = 5
+
+
+class DeadLetters(NamedTuple):
+    """The number of dead letters that a cancellation selects, and how many of them have a journal."""
+
+    total: int = 0
+    durable: int = 0
 
 
 class Cancellations:
@@ -146,20 +154,30 @@ class Cancellations:
         run_ids = [run_id for run_id, run in changed.items() if run.state is RunState.CANCELED and run.attempt]
         return list(await self._store.runs.list_uncompensated(run_ids)) if run_ids and not force else []
 
+    async def count_dead_letters(self, plan: Plan) -> DeadLetters:
+        """Count the dead letters that a plan selects."""
+        if RunState.DEAD_LETTERED not in (plan.where.state or ()):
+            return DeadLetters()
+        plan = replace(plan, where=replace(plan.where, state=(RunState.DEAD_LETTERED,)))
+        total = await self._bulk.count("cancel", plan)
+        if not total or plan.where.has_journal is False:
+            return DeadLetters(total)
+        if plan.run_ids is None:
+            durable = replace(plan, where=replace(plan.where, has_journal=True))
+        else:
+            journals = zip(plan.run_ids, await self._store.journal.list_for_runs(plan.run_ids), strict=True)
+            durable = replace(plan, run_ids=[run_id for run_id, journal in journals if journal])
+        return DeadLetters(total, await self._bulk.count("cancel", durable))
+
     async def _describe_dead_letters(self, plan: Plan, *, force: bool) -> tuple[str, ...]:
         """Count the dead letters of a dry run, and explain how to spare them."""
         states = plan.where.state or ()
-        if RunState.DEAD_LETTERED not in states:
+        total, durable = await self.count_dead_letters(plan)
+        if not total:
             return ()
-        dead_letters = replace(plan.where, state=(RunState.DEAD_LETTERED,))
-        count = await self._bulk.count("cancel", replace(plan, where=dead_letters))
-        if not count:
-            return ()
-        sentences = [f"This includes {'up to ' if plan.limit else ''}{plural(count, 'dead letter')}."]
-        if not force and dead_letters.has_journal is not False:
-            durable = await self._bulk.count("cancel", replace(plan, where=replace(dead_letters, has_journal=True)))
-            if durable:
-                sentences.append(f"{plural(durable, 'durable run')} among them may be resumed to compensate.")
+        sentences = [f"This includes {'up to ' if plan.limit else ''}{plural(total, 'dead letter')}."]
+        if durable and not force:
+            sentences.append(f"{plural(durable, 'durable run')} among them may be resumed to compensate.")
         if others := [state.value for state in states if state in UNFINISHED]:
             options = " ".join(f"--state {state}" for state in others)
             sentences.append(f"To spare the dead letters, pass state={others}, or {options}.")

@@ -11,7 +11,8 @@ from typing import Any
 
 import typer
 
-from actorjobs._admin.bulk import BulkResult, OnProgress
+from actorjobs._admin.audit import describe_override
+from actorjobs._admin.bulk import BulkResult, OnProgress, RunChange, group_failures
 from actorjobs._admin.operators.bulk_operations import ACTIONS
 from actorjobs._cli.output import print_error, print_json, print_line, print_result, progress_bar
 from actorjobs._cli.selection import Selection
@@ -29,21 +30,19 @@ async def change(runtime: Runtime, action: str, selection: Selection, as_json: b
         report_result(action, result, dry_run=selection.dry_run, as_json=as_json)
         return
     run_id = await runtime.runs.find(selection.run_id)
-    changed: Run | RunHandle[Any] | None
-    children: Sequence[Run] = ()
-    if action == "retry":
-        changed, children, _ = await runtime.runs._retry(run_id, **options)  # pyright: ignore[reportPrivateUsage]
-    else:
-        changed = await ACTIONS[action].apply_to_one(runtime.runs, run_id, **options)
-    run = await changed.run() if isinstance(changed, RunHandle) else changed
-    if run is not None:
-        compensates = _allows_compensation(action, options) and bool(await runtime.runs.steps(run_id))
-        [run] = (await get_admin(runtime).reports.redactors()).redact_runs([run])
-        _print_change(action, run, as_json, compensates=compensates)
-        if children and not as_json:
-            print_line(f"Also retried {plural(len(children), 'child run')} that made it fail.")
-    else:
+    changed = await ACTIONS[action].apply_to_one(runtime.runs, run_id, **options)
+    if changed is None:
         print_result({"deleted": run_id}, f"Deleted run {run_id}.", as_json)
+        return
+    if isinstance(changed, RunHandle):
+        changed = await changed.run()
+    run, children, notes = changed if isinstance(changed, RunChange) else RunChange(changed)
+    may_compensate = _allows_compensation(action, options) and bool(await runtime.runs.steps(run.id))
+    [run] = (await get_admin(runtime).reports.redactors()).redact_runs([run])
+    _print_change(action, run, as_json, may_compensate=may_compensate)
+    if children and not as_json:
+        print_line(f"Also retried {plural(len(children), 'child run')} that made it fail.")
+    print_notes(notes)
 
 
 async def _change_many(
@@ -52,19 +51,24 @@ async def _change_many(
     change_many = partial(ACTIONS[action].apply_to_many, runtime.runs, **selection.bulk_options() | options)
     if selection.dry_run or not selection.yes:
         preview = await change_many(dry_run=True)
-        prompt = f"{action.capitalize()} {plural(preview.matched, 'run')}?"
         if action == "retry" and (await change_many(has_journal=True, limit=1, dry_run=True)).matched:
             print_error("The count includes any dead-lettered children that made these runs fail.")
         if selection.dry_run or not preview.matched:
             return preview
-        if _allows_compensation(action, options):
-            durable = await change_many(has_journal=True, dry_run=True)
-            if durable.matched:
-                print_error("Durable runs that have started will compensate before they are canceled.")
-        if not confirm(prompt):
-            return preview
+        print_notes(preview.notes)
+        if _allows_compensation(action, options) and (await change_many(has_journal=True, dry_run=True)).matched:
+            print_error("Durable runs that have started may compensate before they are canceled.")
+        override = describe_override(again=options.get("again", False), force=options.get("force", False))
+        if not confirm(f"{action.capitalize()} {plural(preview.matched, 'run')}{override}?"):
+            return BulkResult(matched=preview.matched)
     with show_progress(action, as_json) as on_progress:
         return await change_many(on_progress=on_progress)
+
+
+def print_notes(notes: Sequence[str]) -> None:
+    """Print the notes of a command to standard error, so that JSON output stays valid."""
+    for note in notes:
+        print_error(note)
 
 
 def confirm(prompt: str, *, abort: bool = False) -> bool:
@@ -92,14 +96,14 @@ def _allows_compensation(action: str, options: dict[str, Any]) -> bool:
     return action == "cancel" and not options.get("force")
 
 
-def _print_change(action: str, run: Run, as_json: bool, *, compensates: bool) -> None:
+def _print_change(action: str, run: Run, as_json: bool, *, may_compensate: bool) -> None:
     """Print the state of a run after an action."""
     if as_json:
         print_json(run)
     elif action == "replay":
         print_line(f"Run {run.id} is a replay of {run.replay_of}.")
     elif action == "cancel" and run.finished_at is None:
-        note = " It is durable, so it will compensate first. Pass --force to skip that." if compensates else ""
+        note = " It is durable, so it may compensate first. Pass --force to skip that." if may_compensate else ""
         print_line(f"Requested cancellation of run {run.id}.{note}")
     else:
         due = f", due {run.available_at.isoformat()}" if run.state in (RunState.SCHEDULED, RunState.RETRYING) else ""
@@ -121,7 +125,15 @@ def report_result(action: str, result: BulkResult, *, dry_run: bool, as_json: bo
         print_line(f"{action.capitalize()}: {result.done} of {total} done, {result.skipped} skipped, {failed} failed.")
         if action == "delete" and result.skipped:
             print_error("A run is skipped if it has started, or if another run still needs its outcome or its key.")
-        for run_id, reason in result.failed:
-            print_error(f"Run {run_id}: {reason}")
+        _print_failures(result)
+    print_notes(result.notes)
     if result.failed:
         raise typer.Exit(1)
+
+
+def _print_failures(result: BulkResult) -> None:
+    for message, run_ids in group_failures(result.failed, result.notes).items():
+        subject = f"Run {run_ids[0]}" if len(run_ids) == 1 else f"{len(run_ids)} runs, such as {run_ids[0]}"
+        print_error(f"{subject}: {message}")
+    if result.failed and result.matched - result.done - result.skipped > len(result.failed):
+        print_error(f"Only the first {len(result.failed)} failures were recorded.")

@@ -36,6 +36,10 @@ class RequestContext:
         """Return a query parameter."""
         return self.request.query_params.get(name, default)
 
+    def query_as_form(self) -> Mapping[str, Sequence[str]]:
+        """Return the query parameters in the shape of a form."""
+        return {name: self.request.query_params.getlist(name) for name in self.request.query_params}
+
     async def form(self) -> Mapping[str, Sequence[str]]:
         """Parse the form in the request body."""
         return await read_form(self.request)

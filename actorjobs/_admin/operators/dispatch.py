@@ -69,10 +69,10 @@ class AuditedDispatcher:
             await self._audit.record_start("dispatch duplicate", f"run {handles[0].id} of {job}", tenant=tenant)
         return handles
 
-    async def replay_edited(self, run: Run, read_payload: Callable[[], Any], reason: str | None) -> str:
-        """Replay a run with an edited payload, and return the ID of the new run."""
+    async def replay_edited(self, run: Run, read_payload: Callable[[], Any], **options: Any) -> str:
+        """Replay a run with an edited payload and the options of `Runs.replay`, and return the new ID."""
         try:
-            return (await self._runs._replay(run.id, payload=read_payload(), is_edit=True, reason=reason)).id  # pyright: ignore[reportPrivateUsage]
+            return (await self._runs._replay(run.id, payload=read_payload(), is_edit=True, **options)).id  # pyright: ignore[reportPrivateUsage]
         except PayloadInvalid:
             # An invalid payload is audited too, because the error can depend on the run's secrets.
             await self._audit.record_start("replay invalid", f"run {run.id} of {run.job}", tenant=run.tenant)

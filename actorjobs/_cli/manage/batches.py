@@ -1,5 +1,8 @@
 """`actorjobs batches`: list, show, cancel and retry batches."""
 
+# The commands print the notes that the public methods only log.
+# pyright: reportPrivateUsage=false
+
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -7,9 +10,10 @@ from typing import Annotated
 
 import typer
 
+from actorjobs._cli.confirm import print_notes
 from actorjobs._cli.connection import JsonOption, with_client
 from actorjobs._cli.manage.runs import Reason
-from actorjobs._cli.output import print_json, print_list, print_table
+from actorjobs._cli.output import print_json, print_line, print_list, print_table
 from actorjobs._model.run import BatchInfo, RunState
 from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.dependencies.batches import callback_batch_ids
@@ -57,8 +61,16 @@ async def show(runtime: Runtime, batch_id: BatchId, as_json: JsonOption = False)
 @app.command()
 @with_client
 async def cancel(runtime: Runtime, batch_id: BatchId, reason: Reason = None, as_json: JsonOption = False) -> None:
-    """Cancel all runs in a batch. Its `finally_` callback still runs."""
-    _print_batches([await runtime.batches.cancel(batch_id, reason=reason)], as_json)
+    """Cancel a batch with its unfinished runs, dead letters and nested batches.
+
+    Durable runs, including dead letters, may compensate. Unique runs that another caller
+    shares are spared. The `finally_` callback still runs.
+    """
+    notes = await runtime.batches._cancel(batch_id, reason=reason)
+    _print_batches([await runtime.batches.get(batch_id)], as_json)
+    if not as_json:
+        print_line("The cancellation covers unfinished runs and dead letters. Durable runs may compensate first.")
+    print_notes(notes)
 
 
 @app.command()
@@ -74,8 +86,10 @@ async def seal(runtime: Runtime, batch_id: BatchId, as_json: JsonOption = False)
 @app.command()
 @with_client
 async def retry(runtime: Runtime, batch_id: BatchId, reason: Reason = None, as_json: JsonOption = False) -> None:
-    """Retry the failed runs in a batch and resume the batch."""
-    _print_batches([await runtime.batches.retry(batch_id, reason=reason)], as_json)
+    """Retry the failed runs in a batch and resume the batch. Obsolete runs are reported."""
+    notes = await runtime.batches._retry(batch_id, reason=reason)
+    _print_batches([await runtime.batches.get(batch_id)], as_json)
+    print_notes(notes)
 
 
 def _print_batches(batches: Sequence[BatchInfo], as_json: bool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Awaitable, Callable
 from typing import Annotated
 
@@ -70,8 +71,13 @@ async def cancel(
     yes: Yes = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Cancel all of a tenant's waiting and running runs."""
+    """Cancel all of a tenant's unfinished runs and dead letters.
+
+    Durable runs, including dead letters, may compensate. To spare the dead letters, use
+    `runs cancel --tenant TENANT` with --state.
+    """
     selection = Selection(tenant=name, dry_run=dry_run, yes=yes)
+    print_error(f"Dead letters are canceled too. To pass --state, use `runs cancel --tenant {shlex.quote(name)}`.")
     await change(runtime, "cancel", selection, as_json, reason=reason)
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, fields
 from typing import Annotated, Any, Final, Literal, TypeAlias, TypeVar, cast
 
 import orjson
@@ -66,7 +67,11 @@ class RunActionBody(Body):
     reason: str | None = None
     at: str | None = Field(None, description=_DUE_TIME_DESCRIPTION)
     children: bool = Field(False, description="For `cancel`, also cancel the runs that the run has dispatched.")
-    force: bool = Field(False, description="For `cancel`, stop a durable run without letting it compensate.")
+    force: bool = Field(
+        False,
+        description="For `cancel`, stop a durable run without letting it compensate. For `retry`, perform an obsolete "
+        "run. For `reschedule`, start a run without its dependencies. For `delete`, let its batch succeed without it.",
+    )
 
 
 class ReplayBody(Body):
@@ -74,6 +79,8 @@ class ReplayBody(Body):
 
     reason: str | None = None
     payload: Any = Field(None, description="A replacement payload. By default, the original payload is used.")
+    again: bool = Field(False, description="Repeat the effects of a succeeded run. Any other run refuses this.")
+    force: bool = Field(False, description="Replay an obsolete run, whose work may have been done in another way.")
 
 
 class RevealBody(Body):
@@ -99,6 +106,14 @@ class BulkActionBody(Body):
     reason: str | None = None
     at: str | None = Field(None, description=_DUE_TIME_DESCRIPTION)
     rate: float | None = Field(None, ge=MIN_RATE, description="The maximum number of runs to change per second.")
+    again: bool = Field(
+        False, description="For `replay`, repeat the effects of succeeded runs, which `q` then selects by default."
+    )
+    force: bool = Field(
+        False,
+        description="For `cancel`, stop durable runs without letting them compensate. For `retry` and `replay`, "
+        "perform the runs that are obsolete only because of their parents.",
+    )
     dry_run: bool = Field(False, description="Count the matching runs without changing them.")
 
 
@@ -131,6 +146,17 @@ class DispatchResponse(BaseModel):
     existing: bool = Field(description="Whether an existing run was returned instead of creating a duplicate.")
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ChangedRun(Run):
+    """A run after an action, with all fields of `Run`.
+
+    Attributes:
+        notes: Warnings for the operator, such as steps that were not compensated.
+    """
+
+    notes: Sequence[str]
+
+
 class RunList(BaseModel):
     """A page of runs."""
 
@@ -152,6 +178,9 @@ class BulkResponse(BaseModel):
 
     operation: int | None = Field(default=None, description="The ID of the new operation. Absent in a dry run.")
     matched: int | None = Field(default=None, description="The number of matching runs. Present only in a dry run.")
+    notes: list[str] | None = Field(
+        default=None, description="Warnings, such as the number of dead letters to cancel. Present only in a dry run."
+    )
 
 
 class OperationProgress(BaseModel):
@@ -164,10 +193,11 @@ class OperationProgress(BaseModel):
     total: int = Field(description="The number of matching runs, or 0 until they have been counted.")
     is_finished: bool
     runs: int | None = Field(description="The number of runs that were changed, once the operation has finished.")
-    skipped: int = Field(description="The number of runs that were skipped because they changed in the meantime.")
+    skipped: int = Field(description="The number of runs that were skipped, for example because they had changed.")
     failed: dict[str, str] = Field(
         description=f"Error messages by run ID, for up to {MAX_REPORTED_FAILURES} runs that could not be changed."
     )
+    notes: list[str] = Field(description="Warnings for the operator, such as steps that were not compensated.")
     error: str | None = Field(description="The reason that the operation did not complete, if any.")
 
 
@@ -195,6 +225,10 @@ async def _parse_body(ctx: RequestContext, model: type[B]) -> B:
         detail = error.errors(include_input=False, include_url=False)[0]
         location = ".".join(map(str, detail["loc"])) or "request body"
         raise InvalidOption(f"Invalid {location}: {detail['msg']}") from None
+
+
+def _list_flags(body: Body) -> list[str]:
+    return [name for name in actions.FLAGS if getattr(body, name, False)]
 
 
 async def list_runs(ctx: RequestContext) -> Any:
@@ -291,25 +325,33 @@ async def dispatch_run(ctx: RequestContext) -> Any:
 
 
 async def update_run(ctx: RequestContext) -> Any:
-    """Cancel, retry, reschedule or delete a run."""
+    """Cancel, retry, reschedule or delete a run.
+
+    Canceling a superseded run cancels and returns its last successor.
+    """
     action = ctx.request.path_params["action"]
     actions.require_action(ctx, action)
     run = await ctx.data.run(ctx.request.path_params["id"])
     body = await _parse_body(ctx, RunActionBody)
-    await actions.apply_action(ctx, action, run, **body.model_dump())
-    return None if action == "delete" else (await ctx.redactor.redact([await ctx.data.run(run.id)]))[0]
+    flags = _list_flags(body)
+    run_id, notes = await actions.apply_action(ctx, action, run, reason=body.reason, at=body.at, flags=flags)
+    if action == "delete":
+        return None
+    [run] = await ctx.redactor.redact([await ctx.data.run(run_id)])
+    return ChangedRun(**{field.name: getattr(run, field.name) for field in fields(Run)}, notes=notes)
 
 
 async def replay_run(ctx: RequestContext) -> Any:
-    """Replay a finished run as a new run."""
+    """Replay a finished run as a new run. A run is replayed at most once."""
     require(ctx.user, "retry")
     run = await ctx.data.run(ctx.request.path_params["id"])
     body = await _parse_body(ctx, ReplayBody)
+    options = body.model_dump(exclude={"payload"})
     if body.payload is None:
-        new_id = (await ctx.runtime.runs.replay(run.id, reason=body.reason)).id
+        new_id = (await ctx.runtime.runs.replay(run.id, **options)).id
     else:
         actions.require_edit_permission(ctx)
-        new_id = await replay_edited(ctx, await load_draft(ctx, run), lambda: body.payload, body.reason)
+        new_id = await replay_edited(ctx, await load_draft(ctx, run), lambda: body.payload, **options)
     return {"id": new_id, "existing": False}
 
 
@@ -338,11 +380,13 @@ async def start_operation(ctx: RequestContext) -> Any:
     body = await _parse_body(ctx, BulkActionBody)
     actions.require_action(ctx, body.action)
     criteria = await ctx.search.bulk_criteria(body.q, everything=body.everything)
+    flags = _list_flags(body)
+    criteria["state"] = actions.select_states(body.action, criteria, flags)
+    action = actions.BulkAction(name=body.action, criteria=criteria, flags=flags)
     if body.dry_run:
-        return {"matched": await actions.count_eligible(ctx, body.action, criteria)}
-    operation_id = await actions.start_operation(
-        ctx, body.action, criteria, reason=body.reason, at=body.at, rate=body.rate
-    )
+        preview = await actions.preview_operation(ctx, action)
+        return {"matched": preview.matched, "notes": preview.notes}
+    operation_id = await actions.start_operation(ctx, action, reason=body.reason, at=body.at, rate=body.rate)
     return {"operation": operation_id}
 
 
@@ -434,7 +478,7 @@ ENDPOINTS: Final[Sequence[Endpoint]] = (
     Endpoint("POST", "/runs/{id}/replay", replay_run, DispatchResponse, body=ReplayBody),
     Endpoint("POST", "/runs/{id}/messages", send_message, None, body=MessageBody),
     Endpoint("POST", "/runs/{id}/reveal", reveal_secrets, Run, body=RevealBody),
-    Endpoint("POST", "/runs/{id}/{action}", update_run, Run | None, body=RunActionBody),
+    Endpoint("POST", "/runs/{id}/{action}", update_run, ChangedRun | None, body=RunActionBody),
     Endpoint("GET", "/queues", list_queues, list[QueueInfo]),
     Endpoint("PATCH", "/queues/{name}", update_queue, QueueInfo, body=QueueSettings),
     Endpoint("GET", "/limits", list_limits, list[LimitUsage]),

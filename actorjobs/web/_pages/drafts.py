@@ -59,8 +59,8 @@ async def _upcast(ctx: RequestContext, run: Run) -> Any:
     return codec.decode(definition.upcast_json(codec.encode(run.payload), run.version))
 
 
-async def replay_edited(ctx: RequestContext, draft: Draft, read_payload: Callable[[], Any], reason: str | None) -> str:
-    """Replay a run with an edited payload, and return the ID of the new run."""
+async def replay_edited(ctx: RequestContext, draft: Draft, read_payload: Callable[[], Any], **options: Any) -> str:
+    """Replay a run with an edited payload and the options of `Runs.replay`, and return the new ID."""
     run = draft.run
     definition = get_definitions(ctx.runtime)[run.job]
 
@@ -68,6 +68,6 @@ async def replay_edited(ctx: RequestContext, draft: Draft, read_payload: Callabl
         return decode_payload(definition, restore_secrets(read_payload(), draft.redacted, draft.payload))
 
     try:
-        return await get_admin(ctx.runtime).dispatcher.replay_edited(run, decode, reason)
+        return await get_admin(ctx.runtime).dispatcher.replay_edited(run, decode, **options)
     except PayloadInvalid as error:
         raise type(error)(draft.redactor.text(str(error))) from None
