@@ -44,7 +44,8 @@ class Cancellations:
             [successor] = await self._store.runs.resolve([run.replayed_as])
             if isinstance(successor, RunNotFound):
                 break
-            run = lineage[run.replayed_as] = successor
+            lineage[run.replayed_as] = successor
+            run = successor
         return list(lineage.values())
 
     async def cancel_one(self, named: Run, reason: str | None, *, children: bool, force: bool) -> RunChange:

@@ -1,0 +1,1 @@
+"""The rules of recovery, as the guide to dead letters states them."""

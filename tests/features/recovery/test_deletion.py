@@ -1,0 +1,83 @@
+"""Delete and reschedule runs without starting the work that waits for them."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+import actorjobs as aj
+from tests.features.recovery.shop import (
+    Shop,
+    charge,
+    effects,
+    failing,
+    price,
+)
+
+
+async def start_order(shop: Shop, *, failing_item: str = "a") -> aj.RunHandle[Any]:
+    """Start a nested batch with a callback, and return a run that waits for the outer batch."""
+    failing.add(failing_item)
+    async with shop.runtime.batch("orders") as outer, outer.batch("order", then=charge.envelope("ship")) as inner:
+        for item in "ab":
+            await inner.dispatch(charge, item)
+    return await shop.fail(charge.options(after=outer).dispatch("report"))
+
+
+@pytest.mark.parametrize("item", ["a", "ship"])
+@pytest.mark.parametrize("in_bulk", [False, True])
+async def test_deleted_failure_cancels_the_runs_that_wait_for_its_batch(shop: Shop, item: str, in_bulk: bool) -> None:
+    report = await start_order(shop, failing_item=item)
+    await (shop.runs.delete_many(state="dead_lettered") if in_bulk else shop.runs.delete((await shop.find(item)).id))
+    await shop.work()
+    for batch in await shop.runtime.batches.list():
+        await shop.runtime.batches.retry(batch.id)
+    await shop.work()
+    assert await shop.state(report) == "canceled"
+    assert "ship" not in effects
+    assert "report" not in effects
+
+
+async def test_forced_deletion_continues_the_batch(shop: Shop) -> None:
+    await start_order(shop)
+    await shop.runs.delete((await shop.find("a")).id, force=True)
+    await shop.work()
+    assert effects == ["b", "ship", "report"]
+    [target] = await shop.audited("delete")
+    assert target.endswith(" by force")
+
+
+async def test_batch_recovers_after_its_failed_alert_is_deleted(shop: Shop) -> None:
+    failing.update({"a", "alert"})
+    async with shop.runtime.batch("order", then=charge.envelope("ship"), catch=charge.envelope("alert")) as batch:
+        await batch.dispatch(charge, "a")
+    await shop.work()
+    failing.clear()
+    await shop.runs.delete((await shop.find("alert")).id)
+    await shop.recover()
+    assert effects == ["a", "ship"]
+
+
+async def test_blocked_run_is_rescheduled_only_by_force(shop: Shop) -> None:
+    payment = await shop.fail(charge.dispatch("a"), "a")
+    shipment = await charge.options(after=payment).dispatch("ship")
+    for delay in (0, 60):
+        with pytest.raises(aj.RunStateConflict, match="waiting for other runs"):
+            await shop.runs.reschedule(shipment.id, shop.clock.now() + timedelta(seconds=delay))
+    await shop.work(100)
+    assert effects == []
+    await shop.runs.reschedule(shipment.id, shop.clock.now(), force=True)
+    await shop.work()
+    assert effects == ["ship"]
+    [target] = await shop.audited("reschedule")
+    assert target.endswith(" by force")
+
+
+async def test_deferred_run_can_be_rescheduled(shop: Shop) -> None:
+    async with shop.runtime.store.engine.begin() as connection:
+        handle = await price.options(delay=3600, tx=connection).dispatch(1, "a")
+    await shop.runs.reschedule(handle.id, shop.clock.now())
+    await shop.work()
+    assert effects == ["a"]

@@ -1,0 +1,110 @@
+"""Replay a run at most once, and repeat a success only on request."""
+
+from __future__ import annotations
+
+import pytest
+
+import actorjobs as aj
+from tests.features.recovery.shop import (
+    Shop,
+    charge,
+    effects,
+    keys,
+    order,
+    price,
+)
+
+
+async def test_failed_run_is_replayed_once_without_a_flag(shop: Shop) -> None:
+    handle = await shop.fail(charge.dispatch("a"), "a")
+    with pytest.raises(aj.RunStateConflict, match="no success to repeat"):
+        await handle.replay(again=True)
+    successor = await handle.replay()
+    await shop.work()
+    await shop.assert_obsolete(handle.id, f"run {successor.id} has superseded it")
+    for command in (shop.runs.retry, shop.runs.replay):
+        with pytest.raises((aj.RunStateConflict, aj.DuplicateRun)):
+            await command(handle.id, force=True)
+    assert (effects, keys) == (["a"], [handle.id])
+
+
+async def test_unfinished_run_is_replayed_only_after_its_cancellation(shop: Shop) -> None:
+    handle = await charge.options(delay=1).dispatch("a")
+    with pytest.raises(aj.RunStateConflict, match="only a finished run"):
+        await handle.replay(again=True, force=True)
+    await handle.cancel()
+    await shop.runs.replay(handle.id, payload={"item": "b"})
+    await shop.work()
+    assert effects == ["b"]
+
+
+async def test_success_is_repeated_once_per_request_with_a_new_key(shop: Shop) -> None:
+    handle = await charge.dispatch("a")
+    await shop.work()
+    with pytest.raises(aj.RunStateConflict, match="again=True"):
+        await shop.runs.replay(handle.id, payload={"item": "edited"})
+    with pytest.raises(aj.InvalidOption, match="again must be True or False"):
+        await shop.runs.replay(handle.id, again="false")
+    second = await handle.replay(again=True)
+    await shop.work()
+    with pytest.raises(aj.RunStateConflict, match=f"already been replayed as run {second.id}"):
+        await handle.replay(again=True, force=True)
+    await second.replay(again=True)
+    await shop.work()
+    assert effects == ["a"] * 3
+    assert len(set(keys)) == 3
+    assert all(target.endswith(" again") for target in await shop.audited("replay"))
+
+
+async def test_deleted_successor_still_counts(shop: Shop) -> None:
+    handle = await shop.fail(charge.dispatch("a"), "a")
+    successor = await handle.replay()
+    await shop.work()
+    await shop.runs.delete(successor.id)
+    await shop.assert_obsolete(handle.id, "it had a successor")
+    assert successor.id not in await shop.advice(handle.id)
+    assert (await shop.recover(replayed=True, force=True)).done == 0
+    await shop.runs.retry(handle.id, force=True)
+    await shop.work()
+    assert effects == ["a", "a"]
+
+
+async def test_backfill_in_parts_repeats_each_effect_once(shop: Shop) -> None:
+    for item in "abc":
+        await order.dispatch([item])
+        await shop.work()
+    original = sorted(effects)
+    effects.clear()
+    for _ in range(4):
+        result = await shop.runs.replay_many(job="shop:*", again=True, limit=1)
+        await shop.work()
+    assert sorted(effects) == original
+    assert (result.done, len(result.failed)) == (0, 9)
+
+    effects.clear()
+    assert (await shop.runs.replay_many(job="shop:*", again=True, replayed=True)).done == 3
+    await shop.work()
+    assert sorted(effects) == original
+    assert len(set(keys)) == len(keys)
+
+
+async def test_backfill_of_children_alone_repeats_them(shop: Shop) -> None:
+    await order.dispatch(["a"])
+    await shop.work()
+    assert (await shop.runs.replay_many(job=charge.name, state="succeeded")).done == 0
+    await shop.runs.replay_many(job=charge.name, again=True)
+    await shop.work()
+    assert effects == ["a", "ship", "a"]
+
+
+@pytest.mark.parametrize("newer", ["succeeded", "failed", "waiting"])
+async def test_backfill_skips_a_payload_that_has_a_newer_one(shop: Shop, newer: str) -> None:
+    await price.dispatch(1, "old")
+    await price.dispatch(2, "other product")
+    await shop.work()
+    await shop.fail(price.options(delay=60 * (newer == "waiting")).dispatch(1, "new"), "new" * (newer == "failed"))
+    effects.clear()
+    [(_, message)] = (await shop.runs.replay_many(job=price.name, again=True)).failed
+    await shop.work()
+    assert "has a newer payload" in message
+    assert sorted(effects) == ["new"] * (newer == "succeeded") + ["other product"]
