@@ -135,6 +135,9 @@ class Schedule:
             overlap: The policy for a tick whose previous run has not finished.
                 `"allow"` creates another run, `"skip"` skips the tick, `"queue"` waits
                 for the previous run, and `"cancel_running"` cancels the previous run.
+                Except with `"allow"`, a failed tick can be retried or replayed only
+                while the schedule has no unfinished run, and then counts as the
+                previous run.
             jitter: The maximum pseudorandom delay added to each run, in seconds or as a
                 `timedelta`, up to one day.
             start_at: The inclusive lower bound of the ticks, as an aware datetime. A

@@ -90,7 +90,9 @@ class Unique:
                 `DuplicateRun`. `"replace"` updates the existing run if it is still
                 waiting. The run keeps its ID, loses its checkpoint, and takes the
                 payload, options, start time, and attempt limit of the new dispatch.
-                With `while_="queued"` and `by`, the runs of one key are performed in order.
+                With `while_="queued"` and `by`, a failed run is obsolete once a newer
+                payload has started. If the job declares this rule and has no `chunk`,
+                the runs of one key are also performed in order.
             max_wait: The maximum time by which replacements can postpone the start,
                 measured from the first dispatch, in seconds or as a `timedelta`.
                 Requires `on_conflict="replace"`.
