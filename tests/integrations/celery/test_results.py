@@ -32,12 +32,13 @@ async def test_timeouts_and_cancellations_reach_the_result_backend(valkey_server
         return {name: app.backend.get_task_meta(task_id) for name, task_id in ids.items()}
 
     async with aj.Runtime(jobs=[hang], store=sqlite_url, observers=[CeleryObserver(app)]):
-        await dispatch("timed out", timeout=0.01)
+        timed_out = await dispatch("timed out", timeout=0.01)
         await (await dispatch("waiting", delay=3600)).cancel()
         running = await dispatch("running")
         await until(lambda: running.id in started)
         await running.cancel()
         await until(lambda: all(meta["status"] != "PENDING" for meta in read_results().values()))
+        await timed_out.cancel()  # Dismissing a dead letter must not report the task again.
     assert {name: (meta["status"], type(meta["result"]).__name__) for name, meta in read_results().items()} == {
         "timed out": ("FAILURE", "TimeLimitExceeded"),
         "waiting": ("REVOKED", "TaskRevokedError"),

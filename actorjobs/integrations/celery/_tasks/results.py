@@ -70,6 +70,8 @@ class CeleryObserver:
         task = self._find_task(dispatcher, run.job)
         if task is None and not metadata.get("id"):
             return
+        if observation.event == "canceled" and await _was_dead_letter(dispatcher, run):
+            return  # Celery already has the failure, and would count the task twice in its chord.
 
         def report() -> None:
             with tenant(run.tenant), enter_hooks(around_threads):
@@ -106,6 +108,14 @@ class CeleryObserver:
             backend.mark_as_failure(request.id, error, request=request)
         else:
             report_failure(task, request, error)
+
+
+async def _was_dead_letter(dispatcher: Dispatcher, run: Run) -> bool:
+    """Return `True` if a run that has just been canceled was a dead letter until then."""
+    if not run.errors or not isinstance(dispatcher, Runtime):
+        return False
+    earlier = [entry for entry in await dispatcher.runs.history(run.id) if entry.state is not RunState.CANCELED]
+    return earlier[-1].state is RunState.DEAD_LETTERED
 
 
 async def call_errback(task: Any, ctx: JobContext[Any], request: dict[str, Any], /, *args: Any) -> None:
