@@ -17,7 +17,7 @@ from tests.features.recovery.shop import JOBS, Shop, charge, effects, failing, o
 pytestmark = pytest.mark.long
 
 Command = Callable[[aj.Runtime, str, str], Awaitable[object]]
-"""A function of the runtime, the ID of a dead letter, and the tag of its scenario."""
+"""A function of the runtime, the ID of a dead letter, and the tenant of its scenario."""
 
 COMMANDS: dict[str, Command] = {
     "retry": lambda runtime, run_id, _: runtime.runs.retry(run_id),
@@ -66,7 +66,7 @@ async def test_concurrent_commands_repeat_no_effect(any_url: str, application: s
         async with aj.Runtime(store=any_url, jobs=JOBS, namespace="races", clock=shop.clock).client() as other:
             for number, names in enumerate(combinations_with_replacement(commands, 2)):
                 tenant = f"tenant-{number}"
-                with aj.tenant(tenant), shop.runtime.activate():
+                with aj.tenant(tenant), shop.runtime.override():
                     failing.update({"a", "b", "ship"})
                     handle = await shop.fail(start(shop.runtime))
                 effects.clear()
