@@ -58,13 +58,13 @@ class Invoice(Base):
 
 
 class LedgerEntry(Base):
-    """A payment. No unique constraint protects it, so an audit reveals any duplicate."""
+    """A payment that the provider has confirmed."""
 
     __tablename__ = "ledger"
 
     id: Mapped[int] = mapped_column(primary_key=True)
     invoice_id: Mapped[str] = mapped_column(ForeignKey(Invoice.id))
-    charge_id: Mapped[str]
+    charge_id: Mapped[str] = mapped_column(unique=True)  # No charge can be booked twice.
     cents: Mapped[int]
 
 
@@ -94,6 +94,14 @@ class Outcome(StrEnum):
     DECLINED = "declined"
 
 
+async def check_unpaid(invoice_id: str) -> None:
+    """Refuse a paid invoice. The provider can't detect a second charge that has a new key."""
+    async with open_session() as session:
+        invoice = await session.get_one(Invoice, invoice_id)
+    if invoice.status == Status.PAID:
+        raise aj.Fail(f"Invoice {invoice_id} is already paid. Check that no earlier attempt has charged the card.")
+
+
 @aj.job("billing:charge", queue="payments", retry=aj.Retry(attempts=6), timeout=30)
 async def charge_card(charge: Charge, ctx: aj.JobContext) -> Outcome:
     """Charge a card and book the payment.
@@ -101,6 +109,8 @@ async def charge_card(charge: Charge, ctx: aj.JobContext) -> Outcome:
     A decline is a result, because it proves that no money moved. After any error, the
     card may have been charged, and only a request with the same key can find out.
     """
+    await check_unpaid(charge.invoice_id)
+
     http = ctx.actor(ProviderClient).http
     headers = {"Idempotency-Key": ctx.idempotency_key}
     async with http.post("/charges", json=charge.model_dump(), headers=headers) as response:
