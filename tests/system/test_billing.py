@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import signal
 from collections import Counter, defaultdict
@@ -10,7 +11,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapp
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -33,7 +33,7 @@ from tests.support.waiting import polling, until
 from tests.system.support.fleet import Fleet, Worker, choose_seed
 
 EXAMPLES = ROOT / "examples"
-IMPORT_PATH = {"PYTHONPATH": str(EXAMPLES)}
+IMPORT_PATH = {"PYTHONPATH": os.pathsep.join([str(ROOT), str(EXAMPLES)])}
 CHARGE = "billing:charge"
 DUNNING = "billing:collect"
 TENANTS = ("acme", "globex", "initech")
