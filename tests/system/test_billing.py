@@ -7,7 +7,7 @@ import os
 import random
 import signal
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -38,7 +38,7 @@ CHARGE = "billing:charge"
 DUNNING = "billing:collect"
 TENANTS = ("acme", "globex", "initech")
 WORKERS = 2
-COMMANDS = 40  # The number of random commands in each phase of the outage and the recovery.
+COMMANDS = 40  # The number of random commands in each of the operator's three phases.
 TICK = "2030-02-01T00:00:00+01:00"
 UNFINISHED = ("scheduled", "queued", "running", "retrying")
 
@@ -367,14 +367,14 @@ class Withdrawal:
     responses: int
 
 
-Command = Callable[[aj.types.Run], Awaitable[None]]
+Command = Callable[[aj.types.Run], Coroutine[Any, Any, None]]
 
 
 class Operator:
     """An operator who uses every ordinary command, but no override.
 
     Each command takes a run, and its bulk form selects runs like it. The operator records
-    what the accepted commands asked for, and never what the runtime made of them.
+    the intent of each accepted command, and ignores the run's resulting state.
 
     Attributes:
         withdrawals: The current withdrawals, by invoice.
@@ -390,7 +390,7 @@ class Operator:
 
     async def perform(self, command: Command, run: aj.types.Run) -> None:
         """Perform a command on the run's current state, and ignore a refusal."""
-        self.check_withdrawals()
+        self.check_withdrawals()  # This command may undo a withdrawal.
         if command in self._withdrawing_commands and not self._deployment.gateway.is_down:
             # If a cancellation raced with a charge that can succeed, the audit would have to accept either outcome.
             await self._deployment.wait_until_finished()
