@@ -161,7 +161,7 @@ async def check_one_command(directory: Path, settings: dict[str, str]) -> None:
         assert (await service.http.get(path)).status_code == 401
 
         assert await service.stop() == 0, service.output
-        assert "Traceback" not in service.output
+        assert service.output.count("Traceback") == 1, service.output  # Only the refused charge has failed.
 
 
 @pytest.mark.slow
