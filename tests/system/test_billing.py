@@ -120,7 +120,7 @@ async def servers(postgres_server: str, rabbitmq_server: str) -> AsyncIterator[d
 
 async def charge_again(runtime: aj.Runtime, **changes: str) -> aj.types.Run:
     """Repeat a charge that has paid its invoice, with a new key, and return the finished run."""
-    charges = await runtime.runs.list(job=CHARGE, state="succeeded", limit=1000)
+    charges = await runtime.runs.list(job=CHARGE, state="succeeded", replayed=False, limit=1000)
     paid = next(run for run in charges if run.result == "paid")
     handle = await runtime.runs.replay(paid.id, again=True, payload=paid.payload | changes if changes else None)
     async for _ in polling():
@@ -132,10 +132,12 @@ async def charge_again(runtime: aj.Runtime, **changes: str) -> aj.types.Run:
 async def check_one_command(directory: Path, settings: dict[str, str]) -> None:
     """Run `python -m billing`, and test its three invoices, safeguards, and status endpoint."""
     store = settings.get("ACTORJOBS_STORE_URL", f"sqlite:///{directory}/actorjobs.db")
+    broker = settings.get("ACTORJOBS_BROKER_URL")
+    namespace = settings.get("ACTORJOBS_NAMESPACE")
     expected = {("acme", "ada"): "paid", ("acme", "alan"): "paid", ("globex", "grace"): "past_due"}
     async with (
         serving(["-m", "billing"], directory, IMPORT_PATH | settings) as service,
-        aj.Runtime(store=store).client() as runtime,
+        aj.Runtime(store=store, broker=broker, namespace=namespace).client() as runtime,
     ):
         async for _ in polling():
             if await get_statuses(runtime) == expected:
