@@ -416,8 +416,8 @@ class Operator:
             if not runs:
                 continue
             run = self._rng.choice(runs)
-            commands = [self.retry, self.replay, self.retry_many, self.replay_many, self.retry_children]
-            commands += [self.reschedule, self.reschedule_many]
+            commands: list[Command] = [self.retry, self.replay, self.reschedule]
+            commands += [self.retry_many, self.replay_many, self.reschedule_many, self.retry_children]
             if run.job == CHARGE:  # The payload of a dunning run has nothing to correct.
                 commands.append(self.edit)
             if tenant != TENANTS[-1]:  # Every seed must leave enough work to recover.
