@@ -134,6 +134,6 @@ def report_result(action: str, result: BulkResult, *, dry_run: bool, as_json: bo
 def _print_failures(result: BulkResult) -> None:
     for message, run_ids in group_failures(result.failed, result.notes).items():
         subject = f"Run {run_ids[0]}" if len(run_ids) == 1 else f"{len(run_ids)} runs, such as {run_ids[0]}"
-        print_error(f"{subject}: {message}")
+        print_error(message if message.startswith(subject) else f"{subject}: {message}")
     if result.failed and result.matched - result.done - result.skipped > len(result.failed):
         print_error(f"Only the first {len(result.failed)} failures were recorded.")

@@ -198,7 +198,7 @@ async def test_canceling_run_can_be_forced_to_stop(users: Users) -> None:
     run = await saga.dispatch()
     await wait_until_blocked(users, run, "wait_for(parcel)")
     page = await shop.text(f"/runs/{run.id}")
-    assert ("will compensate" in page, 'name="force"' in page) == (True, False)
+    assert ("may compensate" in page, 'name="force"' in page) == (True, False)
     await shop.post(f"/runs/{run.id}/cancel")
     await wait_until_blocked(users, run, "wait_for(returned)")
     page = unescape(await shop.text(f"/runs/{run.id}"))

@@ -36,7 +36,7 @@ async def read_set_fields(shop: Shop, run_id: str) -> set[str]:
 
 async def submit(shop: Shop, run_id: str, form: dict[str, Any]) -> set[str]:
     await shop.runtime.runs.wait(run_id, 60)
-    response = await shop.post(f"/runs/{run_id}/edit", **form)
+    response = await shop.post(f"/runs/{run_id}/edit", again="true", **form)
     return await read_set_fields(shop, response.headers["location"].rpartition("/")[2])
 
 
@@ -56,7 +56,7 @@ async def test_api_keeps_absent_and_unchanged_fields_unset(shop: Shop) -> None:
     run_id = (await shop.browser.post(runs, json=body)).json()["id"]
     assert await read_set_fields(shop, run_id) == {"id", "day"}
     edited = (await shop.runtime.runs.wait(run_id, 60)).payload | {"email": "ann@example.org"}
-    replay = await shop.browser.post(f"{runs}/{run_id}/replay", json={"payload": edited})
+    replay = await shop.browser.post(f"{runs}/{run_id}/replay", json={"payload": edited, "again": True})
     assert await read_set_fields(shop, replay.json()["id"]) == {"id", "day", "email"}
 
 
@@ -83,7 +83,7 @@ async def greet(name: str, greeting: str = "Hello", times: int = 2) -> str:
 
 
 class FormReader(HTMLParser):
-    """A parser of the payload inputs that a browser would submit."""
+    """A parser of the payload inputs and the flag that a browser would submit."""
 
     def __init__(self, page: str) -> None:
         super().__init__()
@@ -96,7 +96,7 @@ class FormReader(HTMLParser):
         attributes = dict(attrs)
         if tag != "option":
             self._name = attributes.get("name") or ""
-        if self._name.startswith("field."):
+        if self._name.startswith("field.") or self._name == "again":
             self.inputs.setdefault(self._name, attributes.get("value") or "")
             self._is_in_value = tag == "textarea" or "selected" in attributes
 
@@ -151,11 +151,11 @@ async def test_only_clearing_a_nullable_field_sets_it_to_null(
 ) -> None:
     run = await update.dispatch(Update(id=1, **fields))
     await run.result(60)
-    assert await fill_in(users, f"/runs/{run.id}/edit", **changes) == {"id": 1, **expected}
+    assert await fill_in(users, f"/runs/{run.id}/edit?again=true", **changes) == {"id": 1, **expected}
 
 
 async def test_form_upcasts_an_older_payload_without_showing_its_secrets(users: Shop) -> None:
-    path = f"/runs/{await finish_old_run(users, id=1, mail='ann@example.org', password=SECRET)}/edit"
+    path = f"/runs/{await finish_old_run(users, id=1, mail='ann@example.org', password=SECRET)}/edit?again=true"
     assert SECRET not in (await users.browser.get(path)).text
     assert await fill_in(users, path) == {"id": 1, "email": "ann@example.org", "credential": SECRET}
 
@@ -172,5 +172,6 @@ async def test_form_warns_if_the_upcast_fails(users: Shop, runs_url: str) -> Non
 async def test_api_restores_a_secret_that_the_upcast_renames(users: Shop) -> None:
     path = f"/api/v1/runs/{await finish_old_run(users, id=1, mail=None, password=SECRET)}"
     placeholder = (await users.browser.get(path)).json()["payload"]["password"]
-    replay = await users.browser.post(f"{path}/replay", json={"payload": {"id": 2, "credential": placeholder}})
+    body = {"payload": {"id": 2, "credential": placeholder}, "again": True}
+    replay = await users.browser.post(f"{path}/replay", json=body)
     assert (await users.runtime.runs.wait(replay.json()["id"], 60)).result == {"id": 2, "credential": SECRET}

@@ -66,26 +66,30 @@ async def find_group(users: Users, job: str) -> ErrorGroup:
 
 
 async def test_run_page_offers_only_accepted_actions(users: Users, failures: Failures) -> None:
-    assert await read_buttons(users, failures.charge) == ["Retry*", "Replay", "Edit and replay"]
-    assert await read_buttons(users, failures.invalid) == ["Retry*", "Replay", "Edit and replay"]
-    assert await read_buttons(users, failures.invoice) == ["Retry*"]
-    assert await read_buttons(users, failures.saga) == ["Replay*", "Edit and replay"]
-    assert await read_buttons(users, failures.quote) == []
+    assert await read_buttons(users, failures.charge) == ["Retry*", "Replay", "Cancel", "Edit and replay"]
+    assert await read_buttons(users, failures.invalid) == ["Retry*", "Replay", "Cancel", "Edit and replay"]
+    assert await read_buttons(users, failures.invoice) == ["Retry*", "Cancel"]
+    assert await read_buttons(users, failures.saga) == ["Replay*", "Cancel", "Edit and replay"]
+    assert await read_buttons(users, failures.quote) == ["Cancel"]
+    assert await read_buttons(users, failures.dunning) == ["Run again", "Edit and run again"]
     assert "runs retry --from-step price" in await read(users, f"/runs/{failures.quote}")
 
 
-async def test_run_page_warns_if_another_run_may_have_done_the_work(users: Users, failures: Failures) -> None:
-    assert await read_buttons(users, failures.abandoned) == ["Retry", "Replay", "Edit and replay"]
-    assert f"Run {failures.dunning} has stopped waiting" in await read(users, f"/runs/{failures.abandoned}")
-    assert "has stopped waiting" in await read(users, f"/runs/{failures.abandoned}/edit")
-    assert "has stopped waiting" not in await read(users, f"/runs/{failures.charge}")
+async def test_run_page_offers_only_overrides_for_an_obsolete_run(users: Users, failures: Failures) -> None:
+    forced = ["Cancel", "Force retry", "Force replay", "Edit and force replay"]
+    reason = f"its parent, run {failures.dunning}, stopped waiting"
+    assert await read_buttons(users, failures.abandoned) == forced
+    assert reason in await read(users, f"/runs/{failures.abandoned}")
+    assert reason in await read(users, f"/runs/{failures.abandoned}/edit", force="true")
+    await read(users, f"/runs/{failures.abandoned}/edit", 409)
+    assert "obsolete" not in await read(users, f"/runs/{failures.charge}")
 
     await users.request("POST", f"/runs/{failures.invalid}/edit", {"field.json.amount": "10"})
-    assert await read_buttons(users, failures.invalid) == ["Replay", "Edit and replay"]
+    assert await read_buttons(users, failures.invalid) == []
     [replay_id] = await list_requeued(users)
     await users.shop.runtime.runs.delete(replay_id)
-    assert await read_buttons(users, failures.invalid) == ["Retry", "Replay", "Edit and replay"]
-    assert "has superseded this run" in await read(users, f"/runs/{failures.invalid}")
+    assert await read_buttons(users, failures.invalid) == forced
+    assert "it had a successor" in await read(users, f"/runs/{failures.invalid}")
 
 
 async def test_successor_decides_whether_a_run_can_be_replayed(runs_url: str) -> None:
@@ -95,7 +99,7 @@ async def test_successor_decides_whether_a_run_can_be_replayed(runs_url: str) ->
         replay = await runtime.runs.wait((await run.replay(delay=0)).id, TIMEOUT_SECONDS)
         users = Users(runtime)
         assert await read_buttons(users, run.id) == []
-        assert f"superseded by run {replay.id}" in await read(users, f"/runs/{run.id}/edit", 409)
+        assert f"run {replay.id} has superseded it" in await read(users, f"/runs/{run.id}/edit", 409)
 
 
 async def test_error_pages_offer_a_bulk_retry_only_where_it_works(users: Users, failures: Failures) -> None:
@@ -169,24 +173,31 @@ async def test_bulk_action_skips_and_reports_an_abandoned_child(
     assert (operation["runs"], list(operation["failed"])) == (1, [failures.abandoned])
     page = await read(users, f"/operations/{operation['id']}")
     assert "Done: 1 of 2 runs." in page
-    assert f"This run was skipped, because run {failures.dunning} has stopped waiting" in page
+    assert f"is obsolete, because its parent, run {failures.dunning}, stopped waiting" in page
     run = await users.shop.runtime.runs.get(failures.abandoned)
     assert (run.state, run.replayed_as) == ("dead_lettered", None)
 
 
-async def test_retry_of_selected_runs_skips_a_replayed_run(users: Users, failures: Failures) -> None:
+async def test_retry_of_selected_runs_reports_a_replayed_run(users: Users, failures: Failures) -> None:
     replay = await users.shop.runtime.runs.replay(failures.invalid, payload={"amount": 10})
     await users.shop.runtime.runs.delete(replay.id)  # Retention deletes a success before a dead letter.
     operation = await apply(users, "retry", id=[failures.invalid, failures.charge])
     assert await list_requeued(users) == {failures.charge}
-    assert (operation["runs"], operation["skipped"]) == (1, 1)
+    assert (operation["runs"], list(operation["failed"])) == (1, [failures.invalid])
 
 
-async def test_search_by_parent_overrides_the_skip(users: Users, failures: Failures) -> None:
-    search: dict[str, Any] = {"scope": "all", "q": f"parent:{failures.dunning}"}
-    assert "also retries the children" in await read(users, "/runs/bulk", action="retry", **search)
-    await apply(users, "retry", **search)
+@pytest.mark.parametrize("all_matching", [False, True])
+async def test_only_a_forced_bulk_retry_revives_an_abandoned_child(
+    users: Users, failures: Failures, all_matching: bool
+) -> None:
+    search = {"scope": "all", "q": f"parent:{failures.dunning}"}
+    selection: dict[str, Any] = search if all_matching else {"id": failures.abandoned}
+    await apply(users, "retry", **selection)
+    assert await list_requeued(users) == set()
+    assert "Force retry 1 run?" in await read(users, "/runs/bulk", action="retry", force="true", **selection)
+    await apply(users, "retry", force="true", **selection)
     assert await list_requeued(users) == {failures.abandoned}
+    assert (await users.shop.runtime.audit.list())[0].target.endswith(" by force")
 
 
 @pytest.mark.parametrize("selected", ["invoice", "invoice charge", "charge invoice", ""])
@@ -212,3 +223,28 @@ async def test_child_outside_the_scope_is_not_retried_through_its_parent(
         operation = await apply(users, "retry", **selection)
         assert (operation["runs"], list(operation["failed"])) == (0, [failures.invoice])
     assert await list_requeued(users) == set()
+
+
+async def test_cancel_says_whether_a_dead_letter_may_compensate(users: Users, failures: Failures) -> None:
+    assert "may be resumed to compensate" in await read(users, f"/runs/{failures.invoice}")
+    assert "nothing is compensated" in await read(users, f"/runs/{failures.charge}")
+    selections: list[dict[str, Any]] = [
+        {"id": list(failures)},
+        {"scope": "all", "q": "job:billing:"},
+    ]
+    for selection in selections:
+        page = await read(users, "/runs/bulk", action="cancel", **selection)
+        assert "Cancel 6 runs?" in page
+        assert "This includes 6 dead letters. 3 durable runs among them may be resumed" in page
+        assert "state:scheduled,queued,running,retrying" in page
+    body = {"action": "cancel", "q": "job:billing:invoice", "dry_run": True}
+    [note] = (await users.request("POST", "/api/v1/bulk", body)).json()["notes"]
+    assert note.startswith("This includes 1 dead letter.")
+
+
+async def test_notes_are_shown_only_on_the_page_of_their_run(users: Users, failures: Failures) -> None:
+    location = (await users.shop.post(f"/runs/{failures.quote}/cancel")).headers["location"]
+    notes = location.partition("?notes=")[2]
+    assert "Undo their effects yourself" in await read(users, f"/runs/{failures.quote}", notes=notes)
+    assert "Undo their effects yourself" not in await read(users, f"/runs/{failures.saga}", notes=notes)
+    assert "Call us" not in await read(users, f"/runs/{failures.quote}", notes="Call us")

@@ -145,9 +145,9 @@ def test_cancel_announces_compensation_and_force_cancels_immediately(
     cli: Cli, run_id: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.stdin", FakeTerminal("n\n"))
-    assert "will compensate" in cli("runs", "cancel", "--all")[2]
+    assert "may compensate" in cli("runs", "cancel", "--all")[2]
     assert "--children requires a run ID" in cli("runs", "cancel", "--all", "--children")[2]
-    assert "will compensate" in cli("runs", "cancel", run_id)[1]
+    assert "may compensate" in cli("runs", "cancel", run_id)[1]
     shown = cli.json("runs", "show", run_id)
     assert (shown["status"], shown["children"][0]["state"]) == ("canceling", "scheduled")
     assert cli.json("runs", "cancel", run_id, "--force", "--children")["state"] == "canceled"

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
 
 import pytest
 
+import actorjobs as aj
 from tests.cli.conftest import Cli, Shell
-from tests.support.dead_letters import Failures, create_failures
+from tests.support.dead_letters import JOBS, Failures, charge, create_failures, refund
+from tests.support.waiting import TIMEOUT_SECONDS
 
 APP = """
 import actorjobs as aj
@@ -57,7 +60,7 @@ def test_explain_gives_advice_that_works(cli: Cli, failures: Failures) -> None:
         return str(cli.json("runs", "explain", run_id)["reasons"][-1])
 
     assert advise(failures.invoice) == "`runs retry` gives it all of its attempts again."
-    assert advise(failures.abandoned).startswith(f"Run {failures.dunning} has stopped waiting")
+    assert f"`runs retry {failures.abandoned} --force`" in advise(failures.abandoned)
     assert "`runs retry --from-step price`" in advise(failures.quote)
     assert "`runs replay` starts over" in advise(failures.saga)
     assert "deploy a fix and use `runs retry`" in advise(failures.invalid)
@@ -75,9 +78,66 @@ def test_errors_retry_counts_included_children(cli: Cli, failures: Failures) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [("errors", "retry"), ("runs", "replay", "--error")])
-def test_abandoned_child_is_retried_only_by_its_parent(cli: Cli, failures: Failures, command: tuple[str, ...]) -> None:
+def test_abandoned_child_is_retried_only_by_force(cli: Cli, failures: Failures, command: tuple[str, ...]) -> None:
     status, output, errors = cli(*command, find_groups(cli)["charge"], "--yes")
     assert (status, "1 of 2 runs done" in output) == (1, True)
-    assert f"Run {failures.abandoned}: This run was skipped" in errors
-    assert cli.json("runs", "retry", "--parent", failures.dunning, "--yes")["done"] == 1
+    assert errors.startswith(f"Run {failures.abandoned} is obsolete")
+    assert cli.json("runs", "retry", "--parent", failures.dunning, "--yes", status=1)["done"] == 0
+    assert cli.json("runs", "retry", "--parent", failures.dunning, "--yes", "--force")["done"] == 1
     assert cli.json("runs", "show", failures.abandoned)["run"]["state"] == "queued"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("by_id", [False, True])
+def test_replay_takes_its_overrides(cli: Cli, failures: Failures, by_id: bool) -> None:
+    for run_id, criteria, flag in (
+        (failures.dunning, ("--job", "billing:dunning", "--state", "succeeded"), "--again"),
+        (failures.abandoned, ("--parent", failures.dunning), "--force"),
+    ):
+        selection = (run_id,) if by_id else (*criteria, "--yes")
+        status, _, errors = cli("runs", "replay", *selection)
+        assert (status, flag in errors) == (1, True)
+        assert cli("runs", "replay", *selection, flag)[0] == 0
+        assert cli.json("runs", "show", run_id)["run"]["replayed_as"] is not None
+
+
+@pytest.mark.slow
+def test_cancel_prints_its_notes_and_keeps_json_valid(cli: Cli, failures: Failures) -> None:
+    assert "This includes 1 dead letter. 1 durable run" in cli("tenants", "cancel", "acme", "--dry-run")[2]
+    _, output, errors = cli("runs", "cancel", failures.quote)
+    assert ("compensate" in output, "were not compensated" in errors) == (False, True)
+    successor = cli.json("runs", "replay", failures.invalid)["id"]
+    _, output, errors = cli("runs", "cancel", failures.invalid, "--json")
+    assert (json.loads(output)["id"], f"applies to run {successor} instead" in errors) == (successor, True)
+
+
+@pytest.mark.slow
+def test_delete_and_reschedule_accept_force_only_with_an_id(cli: Cli, failures: Failures) -> None:
+    async def dispatch() -> tuple[str, str]:
+        async with aj.Runtime(jobs=JOBS).client() as runtime:
+            async with runtime.batch("refunds") as batch:
+                member = await batch.dispatch(refund, 1)
+            return member.id, (await refund.options(after=[batch]).dispatch(2)).id
+
+    member, blocked = asyncio.run(dispatch())
+    for command in (("delete",), ("reschedule", "--now")):
+        assert "--force requires a run ID" in cli("runs", *command, "--all", "--yes", "--force")[2]
+    assert "--force" in cli("runs", "reschedule", blocked, "--now")[2]
+    assert cli.json("runs", "show", blocked)["status"] == "blocked"
+    assert cli("runs", "reschedule", blocked, "--now", "--force")[0] == 0
+    assert cli.json("runs", "show", blocked)["status"] != "blocked"
+    cli.json("runs", "delete", member, "--force")
+    assert [batch["failed"] for batch in cli.json("batches", "list")] == [0]
+
+
+@pytest.mark.slow
+def test_refused_ticks_are_reported_once(cli: Cli, failures: Failures) -> None:
+    async def fail_ticks() -> None:
+        async with aj.Runtime(jobs=JOBS) as runtime:
+            await runtime.schedules.put(aj.Schedule("fees", job=charge, cron="@yearly", overlap="skip"))
+            for _ in range(3):
+                await runtime.runs.wait((await runtime.schedules.run_now("fees")).id, TIMEOUT_SECONDS)
+
+    asyncio.run(fail_ticks())
+    status, _, errors = cli("runs", "retry", "--job", "billing:charge", "--yes")
+    assert (status, "2 ticks had to be left" in errors, errors.count("does not allow overlap")) == (1, True, 1)

@@ -35,9 +35,10 @@ async def test_run_is_dispatched_inspected_and_replayed(shop: Shop) -> None:
     assert run["result"] == {"total": 7, "code": "••••••"}
     assert (await call(shop, "GET", f"/runs/{dispatched['id']}/history"))[0]["event"] == "accepted"
     assert (await call(shop, "GET", f"/runs/{dispatched['id']}/explain"))["status"] == "succeeded"
-    new = await call(
-        shop, "POST", f"/runs/{dispatched['id']}/replay", json={"payload": {"id": 8}, "reason": "wrong number"}
-    )
+    path = f"/runs/{dispatched['id']}/replay"
+    edit = {"payload": {"id": 8}, "reason": "wrong number"}
+    await call(shop, "POST", path, 409, json=edit)
+    new = await call(shop, "POST", path, json=edit | {"again": True})
     assert (await shop.runtime.runs.wait(new["id"], 60)).result["total"] == 8
 
 
@@ -86,7 +87,7 @@ async def test_bulk_action_runs_in_the_background(shop: Shop) -> None:
     for number in range(4):
         await order.dispatch(Order(id=number), delay=60)
     body = {"action": "cancel", "q": "queue:orders", "reason": "stock is empty"}
-    assert await call(shop, "POST", "/bulk", json=body | {"dry_run": True}) == {"matched": 4}
+    assert await call(shop, "POST", "/bulk", json=body | {"dry_run": True}) == {"matched": 4, "notes": []}
     started = await call(shop, "POST", "/bulk", json=body)
     while not (operation := await call(shop, "GET", f"/operations/{started['operation']}"))["is_finished"]:
         await asyncio.sleep(0.02)
@@ -111,7 +112,7 @@ async def test_bulk_action_on_every_run_requires_confirmation(shop: Shop, user: 
 async def test_confirmed_bulk_action_applies_to_every_run(shop: Shop) -> None:
     await order.dispatch(Order(id=1), delay=60)
     body = {"action": "cancel", "everything": True}
-    assert await call(shop, "POST", "/bulk", json=body | {"dry_run": True}) == {"matched": 1}
+    assert await call(shop, "POST", "/bulk", json=body | {"dry_run": True}) == {"matched": 1, "notes": []}
     page = await shop.text("/runs/bulk", action="cancel", scope="all", q="")
     assert 'name="everything"' in page
     await shop.post("/runs/bulk", action="cancel", scope="all", q="", everything="true")

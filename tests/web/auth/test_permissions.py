@@ -236,7 +236,7 @@ async def test_nothing_outside_the_scope_is_visible_or_changed(runs_url: str, ki
         await user.post("/schedules/own/pause")
         await user.post("/queues/orders/pause", 303 if kind == "queues" else 403)
         by_payload = {"action": "delete", "q": "payload.id:-1", "dry_run": True}
-        assert (await users.request("POST", "/api/v1/bulk", by_payload)).json() == {"matched": 1}
+        assert (await users.request("POST", "/api/v1/bulk", by_payload)).json() == {"matched": 1, "notes": []}
         deleting = await user.post("/runs/bulk", action="delete", scope="all", everything="true")
         assert "1 of 1 run" in await wait_for_operation(user, deleting.headers["location"])
         assert [run.id for run in await runtime.runs.list()] == [other.id]
@@ -352,7 +352,7 @@ async def test_search_never_widens_a_job_scope(sqlite_url: str) -> None:
             page = (await users.request("GET", f"/api/v1/runs?q={search}")).json()
             assert {run["job"] for run in page["runs"]} == expected
             bulk = {"action": "cancel", "q": search, "everything": True, "dry_run": True}
-            assert (await users.request("POST", "/api/v1/bulk", bulk)).json() == {"matched": len(expected)}
+            assert (await users.request("POST", "/api/v1/bulk", bulk)).json() == {"matched": len(expected), "notes": []}
 
 
 @pytest.mark.slow

@@ -173,7 +173,8 @@ async def test_no_secret_leaves_the_server(shop: Shop) -> None:
     assert SECRET in str(finished[0].result)
     assert "with pin" in finished[1].errors[0].message
     [group] = await shop.runtime.errors.list()
-    paths = [f"/runs/{run.id}{suffix}" for run in runs for suffix in ("", "/edit")]
+    assert SECRET not in await shop.text(f"/runs/{runs[0].id}/edit", again="true")
+    paths = [f"/runs/{runs[0].id}", f"/runs/{runs[1].id}", f"/runs/{runs[1].id}/edit"]
     paths += ["/runs", "/errors", f"/errors/{group.id}", "/", "/api/v1/runs", "/api/v1/errors"]
     paths += [f"/api/v1/runs/{run.id}{suffix}" for run in runs for suffix in ("", "/history", "/explain")]
     for path in paths:
@@ -220,10 +221,10 @@ async def test_search_does_not_reveal_whether_a_secret_matches(shop: Shop) -> No
 async def test_unchanged_form_replays_the_same_payload(shop: Shop) -> None:
     run = await shop.runtime.dispatch(shop.runtime.envelope("shop:order", PAYLOAD))
     payload = (await shop.runtime.runs.wait(run.id, 60)).payload
-    page = await shop.text(f"/runs/{run.id}/edit")
+    page = await shop.text(f"/runs/{run.id}/edit", again="true")
     fields = {name: unescape(text) for name, text in re.findall(r'<textarea name="([^"]+)"[^>]*>([^<]*)<', page)}
     fields |= {name: unescape(text) for name, text in re.findall(r'<input name="(field[^"]+)" value="([^"]*)"', page)}
-    fields |= {"field.json.express": "false"}
+    fields |= {"field.json.express": "false", "again": "true"}
     form: dict[str, Any] = fields
     new = (await shop.post(f"/runs/{run.id}/edit", **form)).headers["location"].rpartition("/")[2]
     assert (await shop.runtime.runs.get(new)).payload == payload
@@ -312,7 +313,10 @@ async def test_bulk_field_search_matches_only_visible_fields(shop: Shop) -> None
         "digits:1234": 0,
     }.items():
         body = {"action": "cancel", "q": search, "dry_run": True}
-        assert (await shop.browser.post("/ops/jobs/api/v1/bulk", json=body)).json() == {"matched": number}, search
+        assert (await shop.browser.post("/ops/jobs/api/v1/bulk", json=body)).json() == {
+            "matched": number,
+            "notes": [],
+        }, search
     await order.dispatch(Order(id=7, accounts=[Account(name="eve", password=""), Account(name="ann", password="")]))
     for search, expected in {
         "name:ann": "payload.accounts.0.name:ann or payload.accounts.1.name:ann",
@@ -351,7 +355,7 @@ async def test_single_run_can_be_changed(shop: Shop) -> None:
         "Expected the run to be canceled, dead-lettered or expired, but it has succeeded."
         in (await shop.post(f"/runs/{waiting.id}/retry", 409)).text
     )
-    replayed = (await shop.post(f"/runs/{waiting.id}/replay")).headers["location"].rpartition("/")[2]
+    replayed = (await shop.post(f"/runs/{waiting.id}/replay", again="true")).headers["location"].rpartition("/")[2]
     assert (await shop.runtime.runs.get(replayed)).replay_of == waiting.id
     await shop.post(f"/runs/{waiting.id}/delete")
     await shop.text(f"/runs/{waiting.id}", 404)
@@ -406,9 +410,13 @@ async def test_bulk_actions_apply_to_selected_or_all_matching_runs(shop: Shop) -
 
 @pytest.mark.slow
 async def test_held_key_is_dismissed_and_selected_runs_are_retried_in_order(shop: Shop) -> None:
+    posted: list[str] = []
+
     @aj.job("shop:post", queue="ledger", limits=aj.Ordered(on_dead_letter="hold"))
-    async def post() -> None:
-        raise aj.Fail("No.")
+    async def post(ctx: aj.JobContext) -> None:
+        if ctx.attempt == 1:
+            raise aj.Fail("No.")
+        posted.append(ctx.run_id)
 
     async with aj.Runtime(store=shop.runtime.store.url, jobs=[post], grace=0) as runtime:
         ids = [(await post.dispatch()).id for _ in range(2)]
@@ -417,8 +425,10 @@ async def test_held_key_is_dismissed_and_selected_runs_are_retried_in_order(shop
             assert "do-cancel" in await shop.text(f"/runs/{run_id}")
             await shop.post(f"/runs/{run_id}/cancel")
     await wait_for_operation(shop, (await shop.post("/runs/bulk", action="retry", id=ids[::-1])).headers["location"])
-    first, second = [await shop.runtime.runs.get(run_id) for run_id in ids]
-    assert first.available_at < second.available_at
+    async with aj.Runtime(store=shop.runtime.store.url, jobs=[post], grace=0) as runtime:
+        for run_id in ids:
+            await runtime.runs.wait(run_id, 60)
+    assert posted == ids
 
 
 @pytest.mark.slow
@@ -436,13 +446,14 @@ async def test_large_payloads_and_unusual_searches_are_fast(shop: Shop) -> None:
 @pytest.mark.slow
 async def test_double_click_does_not_replay_twice(shop: Shop) -> None:
     run = await shop.finished_run(-1)
-    await shop.post(f"/runs/{run.id}/replay", replayed="")
-    assert "has already been replayed" in (await shop.post(f"/runs/{run.id}/replay", 409, replayed="")).text
-    assert "has already been replayed" in (await shop.post(f"/runs/{run.id}/edit", 409, replayed="")).text
+    await shop.post(f"/runs/{run.id}/replay")
+    edit: dict[str, Any] = {"field.json.id": "1"}
+    for action in ("replay", "edit"):
+        response = await shop.post(f"/runs/{run.id}/{action}", 409, **edit)
+        assert "has superseded it" in response.text
     form: dict[str, Any] = {"action": "replay", "id": run.id}
-    assert "0 of 0 runs" in await wait_for_operation(shop, (await shop.post("/runs/bulk", **form)).headers["location"])
-    replay_id = (await shop.runtime.runs.get(run.id)).replayed_as
-    await shop.post(f"/runs/{run.id}/replay", replayed=replay_id)  # The reloaded page sends this ID.
+    assert "0 of 1 run" in await wait_for_operation(shop, (await shop.post("/runs/bulk", **form)).headers["location"])
+    assert len(await shop.runtime.runs.list()) == 2
 
 
 @pytest.mark.slow
@@ -640,22 +651,23 @@ async def test_run_page_explains_and_skips_the_delay_of_a_suspect(shop: Shop) ->
 
 
 @pytest.mark.slow
-async def test_bulk_cancel_dismisses_held_keys_and_skips_other_finished_runs(shop: Shop) -> None:
+async def test_bulk_cancel_dismisses_dead_letters_and_skips_other_finished_runs(shop: Shop) -> None:
     @aj.job("shop:post", queue="ledger", limits=aj.Ordered(on_dead_letter="hold"))
     async def post() -> None:
         raise aj.Fail("No.")
 
-    finished = [(await shop.finished_run(number)).id for number in (1, -1)]
+    succeeded = (await shop.finished_run(1)).id
     async with aj.Runtime(store=shop.runtime.store.url, jobs=[post], grace=0) as runtime:
-        for scope, skipped in (("selected", 2), ("all", 1)):
+        for scope, skipped in (("selected", 1), ("all", 0)):
+            failed = (await shop.finished_run(-1)).id
             holder = await runtime.runs.wait((await post.dispatch()).id, 60)
             response = await shop.post(
-                "/runs/bulk", action="cancel", scope=scope, q="state:dead_lettered", id=[holder.id, *finished]
+                "/runs/bulk", action="cancel", scope=scope, q="state:dead_lettered", id=[holder.id, succeeded, failed]
             )
             location = response.headers["location"]
             await wait_for_operation(shop, location)
             operation = (await shop.browser.get(location.replace("/operations", "/api/v1/operations"))).json()
-            assert (operation["runs"], operation["skipped"]) == (1, skipped)
+            assert (operation["runs"], operation["skipped"]) == (2, skipped)
             assert (await runtime.runs.get(holder.id)).state is aj.RunState.CANCELED
 
 
