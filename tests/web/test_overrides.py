@@ -49,7 +49,7 @@ async def finish_all(users: Users) -> None:
         await finish(users, run.id)
 
 
-async def read_flags(users: Users, path: str, **query: str) -> dict[str, list[str]]:
+async def read_flags(users: Users, path: str, **query: Any) -> dict[str, list[str]]:
     """Return the flags that each form of a page submits, by the form's title."""
     html = await users.shop.text(path, **query)
     dialogs = re.findall(r'<h2 id="do-[^>]+>([^<]+)</h2>(.*?)</form>', html, re.S) or [("", html)]
