@@ -81,7 +81,7 @@ def test_help_shows_no_type_for_flags(cli: Cli, command: list[str]) -> None:
     ("command", "expected"),
     [
         ("worker", "--health-port PORT Serve /live"),
-        ("runs", "or all waiting and running runs that match a filter."),
+        ("runs", "or all unfinished runs and dead letters that match a filter."),
         ("runs list", "--limit LIMIT Show at most this many runs. Default: 20."),
         ("runs send", "[OPTIONS] RUN NAME [VALUE]"),
         ("privacy find", "Repeat to match any. Required."),
