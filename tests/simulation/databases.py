@@ -22,6 +22,7 @@ from tests.simulation.determinism import run_deterministically
 from tests.store.databases import admin_engine
 
 T = TypeVar("T")
+Rows = list[tuple[Any, ...]]
 
 
 class Base(DeclarativeBase): ...
@@ -34,6 +35,9 @@ class Row(Base):
     id: Mapped[int] = mapped_column(primary_key=True)
     number: Mapped[int]
     part: Mapped[int]
+
+
+TABLES = (*metadata.tables, Row.__tablename__)
 
 
 class Sqlite:
@@ -66,6 +70,21 @@ class Sqlite:
     def revision(self) -> int:
         """A number that changes with every write."""
         return self._raw.total_changes
+
+    def query(self, statement: str, *parameters: object) -> Rows:
+        return list(self._raw.execute(statement, parameters))
+
+    def dump(self) -> dict[str, Rows]:
+        return {table: self.query(f"SELECT * FROM {table}") for table in TABLES}
+
+    def load(self, dump: dict[str, Rows]) -> None:
+        with self._begin():
+            for table in dump:
+                self._raw.execute(f"DELETE FROM {table}")
+            for table, rows in dump.items():
+                if rows:
+                    placeholders = ", ".join("?" * len(rows[0]))
+                    self._raw.executemany(f"INSERT INTO {table} VALUES ({placeholders})", rows)
 
     def run(self, main: Coroutine[Any, Any, T]) -> T:
         with self._engine.begin() as connection:
@@ -133,5 +152,5 @@ async def _skip(*_args: object, **_kwargs: object) -> None: ...
 
 def _reset(connection: Connection) -> None:
     Base.metadata.create_all(connection)
-    for table in (*metadata.tables, Row.__tablename__):
+    for table in TABLES:
         connection.exec_driver_sql(f"DELETE FROM {table}")

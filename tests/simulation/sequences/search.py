@@ -1,0 +1,167 @@
+"""Search breadth-first for the shortest sequences that cause a violation."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
+from unittest.mock import patch
+
+from tests.simulation import determinism
+from tests.simulation.databases import Sqlite
+from tests.simulation.sequences.applications import Application
+from tests.simulation.sequences.commands import REFUSALS, Operator
+from tests.simulation.sequences.states import State
+from tests.simulation.sequences.world import World
+
+Path = tuple[str, ...]
+Provider = Literal["down", "up"]
+PROVIDER_STATES: tuple[Provider, ...] = ("down", "up")
+
+
+@dataclass
+class Report:
+    states: int = 0
+    paths: defaultdict[str, list[Path]] = field(default_factory=lambda: defaultdict(list))
+    """The first path to each violating state, by violation."""
+
+    @property
+    def violations(self) -> int:
+        return sum(map(len, self.paths.values()))
+
+    def format_examples(self, count: int = 2) -> list[str]:
+        """Describe the shortest paths to each violation."""
+        return [
+            f"{violation} ({len(paths)}): {'; '.join((*path, 'bulk retry'))}"
+            for violation, paths in self.paths.items()
+            for path in sorted(paths, key=len)[:count]
+        ]
+
+
+def explore(database: Sqlite, application: Application, depth: int, *, full: bool = False) -> Report:
+    """Try every sequence of up to `depth` commands, followed by a bulk retry.
+
+    Before and after each command, workers run with the provider down, run with the
+    provider up, or don't run. Unless `full` is true, the commands of the longest
+    sequences are tried only back to back.
+    """
+    search = _Search(World(database, application.jobs), application, depth, full=full)
+    with patch.object(determinism, "MAX_ITERATIONS", math.inf):  # One event loop runs the whole search.
+        return database.run(search.run())
+
+
+class _Node(NamedTuple):
+    state: State
+    path: Path
+    commands: int
+
+    @property
+    def has_worked(self) -> bool:
+        return len(self.path) > self.commands
+
+
+class _Search:
+    def __init__(self, world: World, application: Application, depth: int, *, full: bool) -> None:
+        self._world = world
+        self._application = application
+        self._depth = depth
+        self._is_full = full
+        self._report = Report()
+        self._verdicts: dict[str, frozenset[str]] = {}
+        self._after_work: dict[tuple[str, Provider], State] = {}
+        self._after_retry: dict[str, State] = {}
+
+    async def run(self) -> Report:
+        queue = deque([_Node(await self._set_up(), (), 0)])
+        worked: set[str] = set()
+        limits: dict[str, int] = {}  # The longest sequences that each state was expanded for.
+        while queue:
+            node = queue.popleft()
+            key = node.state.key
+            # A path ends at its first violation, but a faulty bulk retry must not hide all other faults.
+            if await self._judge(node) and node.path:
+                continue
+            if key not in worked and (self._is_full or node.commands < self._depth):
+                worked.add(key)
+                for provider in PROVIDER_STATES:
+                    state = await self._work(node.state, provider)
+                    queue.appendleft(_Node(state, (*node.path, f"work ({provider})"), node.commands))
+            limit = self._depth - 1 if node.has_worked and not self._is_full else self._depth
+            if node.commands < limit and limits.get(key, 0) < limit:
+                limits[key] = limit
+                queue.extend(await self._try_commands(node))
+        return self._report
+
+    async def _set_up(self) -> State:
+        world = self._world
+        for action in self._application.setup:
+            async with world.connect():
+                await world.perform(action)
+            await world.work(provider_up=False)
+        state = State(world)
+        assert any(run.state in ("dead_lettered", "retrying") for run in state.runs)
+        assert not state.violations
+        return state
+
+    async def _try_commands(self, node: _Node) -> list[_Node]:
+        """Return the result of each command that is accepted."""
+        world = self._world
+        operator = Operator(self._application, node.state.runs, full=self._is_full)
+        results = []
+        node.state.restore(world)
+        async with world.connect():
+            for name, command in operator.list_commands(world):
+                revision = world.database.revision
+                try:
+                    await world.perform(command)
+                except REFUSALS:
+                    if world.database.revision == revision:
+                        continue
+                else:
+                    results.append(_Node(State(world), (*node.path, name), node.commands + 1))
+                node.state.restore(world)
+        return results
+
+    async def _judge(self, node: _Node) -> frozenset[str]:
+        """Return the violations of a state or of its recovery, and report them once."""
+        key = node.state.key
+        if key not in self._verdicts:
+            violations = node.state.violations or await self._recover(node.state)
+            self._verdicts[key] = violations
+            self._report.states += 1
+            if violations:
+                self._report.paths[" and ".join(sorted(violations))].append(node.path)
+        return self._verdicts[key]
+
+    async def _recover(self, state: State) -> frozenset[str]:
+        """End the outage, retry all dead letters, and return the violations."""
+        for _ in range(self._application.bulk_retries):
+            if any(run.state == "dead_lettered" and not run.is_superseded for run in state.runs):
+                state = await self._retry_everything(state)
+            state = await self._work(state, "up")
+        if state.violations:
+            return state.violations
+        state.restore(self._world)
+        self._application.check_outcome(self._world)
+        return frozenset(self._world.facts.violations)
+
+    async def _retry_everything(self, state: State) -> State:
+        if state.key not in self._after_retry:
+            state.restore(self._world)
+            async with self._world.connect():
+                await self._world.perform(lambda world: world.runtime.runs.retry_many(everything=True))
+            self._after_retry[state.key] = State(self._world)
+        return self._after_retry[state.key]
+
+    async def _work(self, state: State, provider: Provider) -> State:
+        if all(run.is_finished for run in state.runs) and not self._application.has_background_work:
+            return state
+        if (state.key, provider) not in self._after_work:
+            state.restore(self._world)
+            await self._world.work(provider_up=provider == "up")
+            result = State(self._world)
+            self._after_work[state.key, provider] = result
+            if not any(run.is_delayed for run in result.runs):  # More work would change nothing.
+                self._after_work.update({(result.key, later): result for later in PROVIDER_STATES})
+        return self._after_work[state.key, provider]

@@ -1,0 +1,109 @@
+"""Save, compare, and restore the state of a world."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import re
+import uuid
+from dataclasses import dataclass
+from typing import Any
+
+from tests.simulation.sequences.jobs import get_tick_item
+from tests.simulation.sequences.world import World
+
+FINISHED = ("succeeded", "dead_lettered", "canceled")
+RUN_ID = re.compile(r"[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}")
+
+COMPARED_COLUMNS = {
+    "actorjobs_runs": """
+        id, state, json_remove(payload, '$.note'), attempt > 0, parent, batch, replay_of, replayed_as,
+        deduplication_key, idempotency_key IS NULL, key_expires_at IS NULL, unique_digest, order_key || order_rank,
+        abandoned_on, canceled_with, cancel_requested_at IS NULL, cancel_forced_at IS NULL
+    """,
+    "actorjobs_steps": "run_id, name, kind, state, role, other_run",
+    "actorjobs_waits": "run_id, name, state, awaited_id",
+    "actorjobs_dependencies": "dependent_id, depends_on_id",
+    "actorjobs_batches": "state, deleted_done, deleted_failed, ended_at IS NULL",
+    "actorjobs_schedules": "last_run",
+    "simulated_rows": "number",
+}
+"""The columns that distinguish two states. Times, counters, and histories don't."""
+
+
+@dataclass(frozen=True)
+class Run:
+    """A run as an operator sees it in a list."""
+
+    id: str
+    label: str
+    item: str
+    job: str
+    state: str
+    parent: str | None
+    payload: dict[str, Any]
+    is_superseded: bool
+    is_delayed: bool
+
+    @property
+    def is_finished(self) -> bool:
+        return self.state in FINISHED
+
+
+def _select(world: World, query: str) -> list[list[Any]]:
+    """Return the rows of a query, with IDs as text."""
+    rows = world.database.query(query)
+    return [[str(uuid.UUID(bytes=value)) if isinstance(value, bytes) else value for value in row] for row in rows]
+
+
+def _label(world: World, run_id: str, item: str) -> str:
+    """Return `a` for an item's first run, `a'` for its second, and so on."""
+    labels = world.facts.labels
+    if run_id not in labels:
+        earlier = [label for label in labels.values() if label.rstrip("'") == item]
+        labels[run_id] = item + "'" * len(earlier)
+    return labels[run_id]
+
+
+def read_runs(world: World) -> list[Run]:
+    """Read the runs with SQL, which is much faster than the admin API."""
+    now = round(world.facts.now.timestamp() * 1e6)
+    query = f"""
+        SELECT id, job, state, parent, payload, meta, replayed_as, available_at BETWEEN {now + 1} AND {now + 10**9}
+        FROM actorjobs_runs ORDER BY id
+    """
+    runs = []
+    for run_id, job, state, parent, text, meta, successor, is_due_later in _select(world, query):
+        payload = json.loads(text)
+        item = payload.get("item") or get_tick_item(json.loads(meta))
+        label = _label(world, run_id, item)
+        is_delayed = bool(is_due_later) and state not in FINISHED
+        if job != "catch":
+            runs.append(Run(run_id, label, item, job, state, parent, payload, successor is not None, is_delayed))
+    return runs
+
+
+class State:
+    """A snapshot of a world. Snapshots with the same `key` are equivalent."""
+
+    def __init__(self, world: World) -> None:
+        self.runs = read_runs(world)
+        self.violations = frozenset(world.facts.violations)
+        self.key = self._build_key(world)
+        self._facts = pickle.dumps(world.facts)
+        self._tables = world.database.dump()
+
+    def _build_key(self, world: World) -> str:
+        facts = world.facts
+        rows = []
+        for table, columns in COMPARED_COLUMNS.items():
+            for row in _select(world, f"SELECT {columns} FROM {table}"):
+                rows.append(RUN_ID.sub(lambda match: facts.labels.get(match[0], match[0]), repr(row)))
+        delayed = [run.label for run in self.runs if run.is_delayed]
+        effects = [sorted(facts.charges.items()), facts.price, sorted(facts.events), sorted(facts.violations)]
+        intent = [sorted(facts.canceled.items()), sorted(facts.withdrawn), facts.has_deleted, facts.has_forced]
+        return repr([sorted(rows), sorted(delayed), effects, intent])
+
+    def restore(self, world: World) -> None:
+        world.facts = pickle.loads(self._facts)
+        world.database.load(self._tables)
