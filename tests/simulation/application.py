@@ -76,7 +76,7 @@ async def get_session() -> AsyncIterator[Any]:
 @cache
 def build_model(cents_per_unit: int, has_note: bool) -> Any:
     fields: dict[str, Any] = {"number": int, "email": str, "account": int, "amount": int, "month": (int, 1)}
-    fields["tokens"] = (int, 1)
+    fields |= {"tokens": (int, 1), "revision": (int, 0)}
     model: Any = create_model("Item", **fields, **({"note": (str, "")} if has_note else {}))
     model.cents_per_unit = cents_per_unit
     return model
@@ -329,7 +329,14 @@ class Release:
             await ctx.gather(*map(ctx.wait_for, children))
             await ctx.step("assemble", call, "assemble", item)
 
-        handlers = (fan_out, promoted, paced, resubmitted, subscription, recorded, agent)
+        async def fallback(item: Item, ctx: aj.DurableContext) -> None:
+            try:
+                await ctx.wait_for(await ctx.dispatch("first card", self.job("card1"), item))
+            except aj.RunFailed:
+                await ctx.wait_for(await ctx.dispatch("second card", self.job("card2"), item))
+            await ctx.step("deliver", call, "deliver", item)
+
+        handlers = (fan_out, fallback, promoted, paced, resubmitted, subscription, recorded, agent)
         return {handler.__name__: handler for handler in handlers} | dict.fromkeys(ORDERS, order)
 
 

@@ -46,7 +46,7 @@ UNIQUE = ("unique", "latest", "throttled")
 TRANSACTIONAL = ("completed", "recorded", "checkpointed")
 KEYED = ("plain", "parameters", "chain", "agent", "completed", "subscription", *ORDERS)
 """The kinds that are dispatched with an idempotency key."""
-DURABLE = (*ORDERS, "agent", "promoted", "recorded", "resubmitted", "subscription", "paced", "fan_out")
+DURABLE = (*ORDERS, "agent", "promoted", "recorded", "resubmitted", "subscription", "paced", "fan_out", "fallback")
 
 _SIMPLE = ("plain", "parameters", "sync", "expiring", "retired", "distinct", "limited", "rated", "breaker", "streamed")
 
@@ -56,6 +56,7 @@ KINDS = {
     **{name: _kind(f"{name} pack", "charge receipt pack ship") for name in ORDERS},
     "chunked": _kind("chunked followup"),
     "fan_out": _kind("fan_out piece", "assemble"),
+    "fallback": _kind("fallback card1 card2", "deliver"),
     "chain": _kind("link1 link2 link3"),
     "after": _kind("left right join"),
     "batch": _kind("part1 part2 then catch finally", "part1 part2 then finally"),

@@ -66,15 +66,18 @@ def _check_effect(ledger: Ledger, call: Call) -> Checks:
         yield "idempotency", done["refund"] < done["charge"]
     elif call.outcome == "applied" and effect not in ("finally", "manual"):
         yield "idempotency", done[effect] <= done["refund"]
+    if effect == "card1" and "from_step" not in request.asked:
+        yield "idempotency", not any(old.effect == "card2" for old in request.calls)
     if effect == "ship":
         yield "restart", done["charge"] > done["refund"]
     # An attempt of these kinds can still fail after the call.
     if request.kind not in ("chunked", *TRANSACTIONAL) and "from_step" not in request.asked:
-        earlier = [old for old in request.calls if (old.run_id, old.effect) == (call.run_id, effect)]
+        same_work = [old for old in request.calls if old.run_id == call.run_id or old.key == call.key]
+        earlier = [old for old in same_work if old.effect == effect]
         yield "durability", not any(old.is_confirmed and (old.is_step or effect != "reserve") for old in earlier)
     for needed in PREREQUISITES.get(effect, ()):
         # If a member was refused, the caller got the error, and only an operator can have sealed the batch.
-        waivers = {"delete", "erase", "refuse"} if effect == "then" else {"unblock"}
+        waivers = {"drop member", "erase", "refuse"} if effect == "then" else {"unblock", "supply input"}
         yield "dependencies", done[needed] or request.asked & waivers
 
 
@@ -107,6 +110,8 @@ def _check_limits(ledger: Ledger, call: Call) -> Checks:
     active = [old for old in ledger.calls if old.ended_at is None and not old.is_in_doubt]
     if call.effect in ("limited", "latest", *ORDERED):
         yield "concurrency", not any(old.request in ledger.peers(call.request) for old in active)
+    if call.job == "scheduled" and call.request.overlap != "allow" and "run_now schedule" not in call.request.asked:
+        yield "concurrency", not any(old.request is call.request for old in active)
     if call.effect in ("rated", "paced"):
         # A sleep of up to a second is part of its attempt, so the call can trail the attempt's start.
         gap = RATE_PERIOD - TOLERANCE - (1 if call.effect == "paced" else 0)
@@ -197,8 +202,10 @@ def check_outcome(ledger: Ledger, request: Request) -> None:
     missing = [effect for effect in KINDS[request.kind].effects if not done[effect]]
     if request.kind in UNIQUE:
         later = [peer for peer in peers if peer.number >= request.number or peer.run_id == request.run_id]
-        substitutes = {"throttled": peers, "latest": ledger.served_with(request)}.get(request.kind, later)
-        missing = [] if any(peer.effects for peer in substitutes) else missing
+        substitutes = peers if request.kind == "throttled" else later
+        # Withdrawing a newer payload that has started doesn't revive the payloads that it overtook.
+        is_overtaken = request.kind == "latest" and any(peer.calls and peer.withdrawn for peer in later)
+        missing = [] if is_overtaken or any(peer.effects for peer in substitutes) else missing
     expect(ledger, not missing or not is_wanted(request), "delivery", request, f"missing {missing}")
     if request.kind in SAGAS and not done["ship"] and not request.asked & {"force", f"delete {request.kind}", "erase"}:
         expect(ledger, done["charge"] == done["refund"], "compensation", request, dict(done))
@@ -206,8 +213,7 @@ def check_outcome(ledger: Ledger, request: Request) -> None:
         if second.request is not request or first.request.number <= request.number:
             continue
         if request.kind == "latest" and first.outcome == second.outcome == "applied":
-            was_retried = any(first.request.turn < turn <= second.turn for turn in request.restored_in)
-            is_excused = was_retried or "replay" in request.asked
+            is_excused = "restore before start" in request.asked
             expect(ledger, is_excused, "freshness", request, f"overwrote {first.request.number}")
         if request.kind in ORDERED:
             expect(ledger, _may_overtake(first, second), "order", request, f"overtaken by {first.request.number}")

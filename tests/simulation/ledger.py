@@ -68,6 +68,10 @@ class Request:
         return f"request-{self.number}"
 
     @property
+    def overlap(self) -> Literal["allow", "queue"]:
+        return "queue" if self.number % 2 else "allow"
+
+    @property
     def effects(self) -> Counter[str]:
         return Counter(call.effect for call in self.calls if call.outcome == "applied")
 
@@ -77,6 +81,7 @@ class Call:
     """A call from a handler to the external service."""
 
     effect: str
+    key: object
     request: Request
     cents: int
     job: str
@@ -123,8 +128,8 @@ class Ledger:
     paused: set[Scope] = field(default_factory=set)
     limited: dict[Scope, int] = field(default_factory=dict)
     """The turn in which an operator limited each scope to one run at a time."""
-    stopped: set[str] = field(default_factory=set)
-    """The runs that were canceled or deleted."""
+    stopped: dict[str, str] = field(default_factory=dict)
+    """The runs that must start no more effects, each with the run that was canceled or deleted."""
     canceled: set[str] = field(default_factory=set)
     """The runs whose cancellation was requested, even if their workers cannot know it yet."""
     rescheduled: dict[str, float] = field(default_factory=dict)

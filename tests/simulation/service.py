@@ -50,8 +50,11 @@ class Service:
 
     def _begin(self, effect: str, item: Any, ctx: aj.JobContext, key: object) -> Call:
         ledger = self.ledger
+        # Like a real provider, the service has one key space for all of its callers and operations.
+        key = ctx.idempotency_key if key is None else (effect, key)
         call = Call(
             effect=effect,
+            key=key,
             request=ledger.requests[item.number],
             cents=item.amount * item.cents_per_unit,
             job=ctx.job,
@@ -67,8 +70,6 @@ class Service:
         )
         first = (aj.current_context().chunk or [ctx])[0]
         call.start = self._starts.setdefault((first.run_id, first.attempt), call)
-        # Like a real provider, the service has one key space for all of its callers and operations.
-        key = ctx.idempotency_key if key is None else (effect, key)
         if key in self._keys:
             call.outcome = "duplicate"
         elif self.outages & {effect, item.number}:

@@ -1,11 +1,11 @@
-"""Every option and admin action is simulated, or is listed here with a reason."""
+"""Every option, admin action, and flag is simulated, or is listed here with a reason."""
 
 from __future__ import annotations
 
 import inspect
 import re
 from collections.abc import Callable, Iterable
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 import pytest
@@ -31,8 +31,13 @@ NOT_SIMULATED = {
         Schedules.get Schedules.list Privacy.find Errors.get Audit.list Audit.export
     """,
     "Changes only the audit log.": "Audit.purge Audit.record",
+    "Is an override that waives the guarantees for the selected runs.": """
+        Runs.replay(again) Runs.replay(force) Runs.replay_many(again) Runs.replay_many(force)
+        Runs.retry(force) Runs.retry_many(force)
+    """,
     "Calls Runs.send from a thread.": "Runs.send_sync",
 }
+FLAGS = {"again", "children", "force", "from_step"}
 APIS = (
     admin.Runs,
     admin.Batches,
@@ -50,10 +55,16 @@ TOURS = (
     "stop; dispatch plain 1; reschedule 1; cancel 1; retry 1 0 from_step; cancel 1; replay 1; delete 1",
     "outage 1; dispatch plain 1; bulk reschedule; replay_errors; bulk cancel; explain 1; bulk delete",
     "stop; dispatch plain 1; cancel 1; bulk retry all canceled",
+    "stop; dispatch after 1; reschedule 1 2 force; cancel 1 0 children; edit 1; cancel 1 0 force; delete 1 0 force",
+    "outage 1; dispatch saga 1; advance 40; dismiss 1; retry 1 0 any; retry 1 0 from_start",
     "stop; dispatch batch 1; batch 1 cancel; batch 1 retry",
     "dispatch scheduled 1; schedule 1 pause; schedule 1 resume; schedule 1 run_now; schedule 1 delete",
     "dispatch plain 1; pause queue default; pause job plain; limit tenant tenant0; scale 1",
 )
+
+
+def describe_call(action: str, arguments: dict[str, Any]) -> list[str]:
+    return [action, *(f"{action}({flag})" for flag in FLAGS if arguments.get(flag))]
 
 
 @pytest.mark.slow
@@ -74,10 +85,11 @@ def test_every_option_and_action_is_simulated(database: Sqlite, monkeypatch: pyt
     for owner, name in ((aj, "job"), (type(get_release(()).job("plain")), "options")):
         spy(owner, name, lambda options: (option for option, value in options.items() if value not in (None, [])))
     for api in APIS:
-        for name, _ in inspect.getmembers(api, inspect.isfunction):
+        for name, method in inspect.getmembers(api, inspect.isfunction):
             if not name.startswith("_"):
-                expected.add(action := f"{api.__name__}.{name}")
-                spy(api, name, lambda _, action=action: [action])
+                action = f"{api.__name__}.{name}"
+                expected.update(describe_call(action, dict.fromkeys(inspect.signature(method).parameters, True)))
+                spy(api, name, partial(describe_call, action))
     get_release.cache_clear()
     for tour in TOURS:
         assert simulate(database, parse_scenario(tour)).violations == []

@@ -12,7 +12,7 @@ from actorjobs._engine.outcome import postponed
 from tests.simulation.clients import Clients
 from tests.simulation.cluster import Cluster
 from tests.simulation.databases import Database, read_parts
-from tests.simulation.features import KINDS, RETENTION, TRANSACTIONAL
+from tests.simulation.features import FAILED, KINDS, RETENTION, TRANSACTIONAL
 from tests.simulation.invariants import (
     check_outcome,
     check_reports,
@@ -102,7 +102,7 @@ class World:
                 request.withdrawn.add("request")
 
     async def _heal(self) -> list[aj.types.Run]:
-        """End all faults, approve all orders, and follow the advice for each dead letter."""
+        """End all faults, approve all orders, and retry the dead letters."""
         for verb in ("recover", "roll_forward", "resume"):
             await self._perform((verb,))
         for number in self._ledger.requests:
@@ -120,11 +120,18 @@ class World:
             previous = failed
             if any(run.state == "running" for run in runs):  # A new leader has yet to observe a dead worker.
                 self._cluster.watch(self._cluster.workers[1])
-            for run in failed:
+            await self._recover(failed)
+        return runs
+
+    async def _recover(self, failed: list[aj.types.Run]) -> None:
+        """Run the recommended bulk retry, and then follow the advice for each run that it left."""
+        await self._perform(("bulk", "retry"))
+        run_ids = {run.id for run in failed}
+        for run in await self._operator.list_runs(state=FAILED):
+            if run.id in run_ids:
                 self._ledger.turn += 1
                 await self._operator.follow_advice(run, 0, ("retry", "replay"))
                 await self._cluster.clock.settle()
-        return runs
 
     async def _check(self, runs: list[aj.types.Run]) -> None:
         ledger, api = self._ledger, self._cluster.client

@@ -258,7 +258,7 @@ class Writer:
         return f"{self._maybe_fix(choice)}await {self._keys[name]}"
 
     def _cancel(self, which: int, *_: int) -> str | None:
-        name = self._pick_run(which, "due", "blocked")
+        name = self._pick_run(which, "due", "blocked", "failed")
         if name is None:
             return None
         self.reference.cancel(self.runs[name])

@@ -156,7 +156,7 @@ class Reference:
             if isinstance(member, Batch):
                 self.cancel_batch(member)
             # A run that existed before the batch continues.
-            elif member.state != "joined" and member.last.state in ("due", "blocked"):
+            elif member.state != "joined" and member.last.state in ("due", "blocked", "failed"):
                 self.cancel(member.last)
         if "then" in batch.called and batch.called["then"].state == "due":
             self.cancel(batch.called["then"])

@@ -9,6 +9,8 @@ import uuid
 from dataclasses import dataclass
 from typing import Any
 
+from actorjobs._model.run import BLOCKED_UNTIL
+from actorjobs._store.schema.columns import to_micros
 from tests.simulation.sequences.jobs import get_tick_item
 from tests.simulation.sequences.world import World
 
@@ -67,17 +69,13 @@ def _label(world: World, run_id: str, item: str) -> str:
 
 def read_runs(world: World) -> list[Run]:
     """Read the runs with SQL, which is much faster than the admin API."""
-    now = round(world.facts.now.timestamp() * 1e6)
-    query = f"""
-        SELECT id, job, state, parent, payload, meta, replayed_as, available_at BETWEEN {now + 1} AND {now + 10**9}
-        FROM actorjobs_runs ORDER BY id
-    """
+    query = "SELECT id, job, state, parent, payload, meta, replayed_as, available_at FROM actorjobs_runs ORDER BY id"
     runs = []
-    for run_id, job, state, parent, text, meta, successor, is_due_later in _select(world, query):
+    for run_id, job, state, parent, text, meta, successor, due in _select(world, query):
         payload = json.loads(text)
         item = payload.get("item") or get_tick_item(json.loads(meta))
         label = _label(world, run_id, item)
-        is_delayed = bool(is_due_later) and state not in FINISHED
+        is_delayed = state not in FINISHED and to_micros(world.facts.now) < due < to_micros(BLOCKED_UNTIL)
         if job != "catch":
             runs.append(Run(run_id, label, item, job, state, parent, payload, successor is not None, is_delayed))
     return runs
