@@ -33,8 +33,9 @@ NOT_SIMULATED = {
     "Changes only the audit log.": "Audit.purge Audit.record",
     "Is an override that waives the guarantees for the selected runs.": """
         Runs.replay(again) Runs.replay(force) Runs.replay_many(again) Runs.replay_many(force)
-        Runs.retry(force) Runs.retry_many(force)
+        Runs.retry(force) Runs.retry_many(force) Runs.cancel_many(force)
     """,
+    "Applies only to a schedule that is declared in code.": "Schedules.delete(force)",
     "Calls Runs.send from a thread.": "Runs.send_sync",
 }
 FLAGS = {"again", "children", "force", "from_step"}
@@ -56,7 +57,7 @@ TOURS = (
     "outage 1; dispatch plain 1; bulk reschedule; replay_errors; bulk cancel; explain 1; bulk delete",
     "stop; dispatch plain 1; cancel 1; bulk retry all canceled",
     "stop; dispatch after 1; reschedule 1 2 force; cancel 1 0 children; edit 1; cancel 1 0 force; delete 1 0 force",
-    "outage 1; dispatch saga 1; advance 40; dismiss 1; retry 1 0 any; retry 1 0 from_start",
+    "outage 1; dispatch saga 1; advance 40; retry 1 0 from_step; advance 40; dismiss 1; retry 1 0 any",
     "stop; dispatch batch 1; batch 1 cancel; batch 1 retry",
     "dispatch scheduled 1; schedule 1 pause; schedule 1 resume; schedule 1 run_now; schedule 1 delete",
     "dispatch plain 1; pause queue default; pause job plain; limit tenant tenant0; scale 1",
