@@ -21,12 +21,13 @@ COMPARED_COLUMNS = {
     "actorjobs_runs": """
         id, state, json_remove(payload, '$.note'), attempt > 0, parent, batch, replay_of, replayed_as,
         deduplication_key, idempotency_key IS NULL, key_expires_at IS NULL, unique_digest, order_key || order_rank,
-        abandoned_on, canceled_with, cancel_requested_at IS NULL, cancel_forced_at IS NULL
+        abandoned_on, canceled_with, cancel_requested_at IS NULL, cancel_forced_at IS NULL,
+        key_taken_by, is_overtaken, is_shared
     """,
     "actorjobs_steps": "run_id, name, kind, state, role, other_run",
     "actorjobs_waits": "run_id, name, state, awaited_id",
     "actorjobs_dependencies": "dependent_id, depends_on_id",
-    "actorjobs_batches": "state, deleted_done, deleted_failed, ended_at IS NULL",
+    "actorjobs_batches": "state, deleted_done, deleted_failed, has_lost_run, ended_at IS NULL",
     "actorjobs_schedules": "last_run",
     "simulated_rows": "number",
 }
