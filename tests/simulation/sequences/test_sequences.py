@@ -11,8 +11,7 @@ from tests.simulation.databases import Sqlite
 from tests.simulation.sequences.applications import APPLICATIONS
 from tests.simulation.sequences.search import explore
 
-SAMPLE = {"keyed": 2, "fallback_paid": 1, "chain": 1, "batch": 1, "latest": 1, "schedule": 1}
-"""The applications of the default tier, and the number of commands for each."""
+SAMPLE = ("keyed", "fallback_paid", "chain", "batch", "latest", "schedule")
 
 
 def check(database: Sqlite, name: str, depth: int) -> None:
@@ -20,8 +19,8 @@ def check(database: Sqlite, name: str, depth: int) -> None:
 
 
 @pytest.mark.parametrize("name", SAMPLE)
-def test_sample(database: Sqlite, name: str) -> None:
-    check(database, name, SAMPLE[name])
+def test_one_command(database: Sqlite, name: str) -> None:
+    check(database, name, 1)
 
 
 @pytest.mark.slow
