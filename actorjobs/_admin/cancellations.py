@@ -89,7 +89,7 @@ class Cancellations:
         *_, last = await self._follow(run)
         notes = describe_successors(named.id, run, last, await self._store.runs.find_key_taker(run.id))
         return RunChange(
-            run, notes=(*notes, *_describe_uncompensated(uncompensated), *_describe_shared(descendants.shared))
+            run, notes=(*notes, *_describe_uncompensated(uncompensated), *describe_shared(descendants.shared))
         )
 
     async def cancel_dependent(self, run_id: str, dependency_id: str, reason: str) -> None:
@@ -140,7 +140,7 @@ class Cancellations:
         result = await self._bulk.run("cancel", plan, apply, reason=reason, override=describe_override(force=force))
         if plan.dry_run:
             return replace(result, notes=await self._describe_dead_letters(plan, force=force))
-        return replace(result, notes=(*_describe_uncompensated(uncompensated), *_describe_shared(shared)))
+        return replace(result, notes=(*_describe_uncompensated(uncompensated), *describe_shared(shared)))
 
     async def _list_uncompensated(self, changed: Mapping[str, Run | RunSummary], *, force: bool) -> list[str]:
         """Return the canceled runs whose completed steps stand, unless the caller has asked for that."""
@@ -201,7 +201,8 @@ def _describe_uncompensated(run_ids: Sequence[str]) -> list[str]:
     ]
 
 
-def _describe_shared(run_ids: Sequence[str]) -> list[str]:
+def describe_shared(run_ids: Sequence[str]) -> list[str]:
+    """Name the shared runs that a cancellation has spared."""
     if not run_ids:
         return []
     return [f"The cancellation spared {_name_runs(run_ids)}, which another caller has dispatched too."]

@@ -12,11 +12,12 @@ from contextlib import ExitStack
 from contextvars import ContextVar
 from dataclasses import fields, replace
 from datetime import UTC, datetime
+from itertools import count
 from operator import attrgetter
 from typing import Any
 
 from actorjobs._admin.audit import describe_override
-from actorjobs._admin.cancellations import describe_successors
+from actorjobs._admin.cancellations import describe_shared, describe_successors
 from actorjobs._codec import decode, encode
 from actorjobs._jobs.dispatch.chain import find_foreign_links
 from actorjobs._jobs.dispatch.request import run_failed_error
@@ -48,6 +49,7 @@ from actorjobs._model.work_key import (
     derive_run_key,
     derive_successor_key,
 )
+from actorjobs._store.lifecycle.replays import ReplayRefused
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, envelope_to_row
 from actorjobs.errors import (
     DuplicateRun,
@@ -55,7 +57,6 @@ from actorjobs.errors import (
     InvalidOption,
     ResultTimeout,
     RunNotFound,
-    RunStateConflict,
 )
 
 logger = logging.getLogger("actorjobs.store")
@@ -66,6 +67,8 @@ _FINISH_FIELDS = {
     RunState.DEAD_LETTERED: "failed_at",
     RunState.CANCELED: "canceled_at",
 }
+
+_positions = count()
 
 performed_run: ContextVar[MemoryRun | None] = ContextVar("actorjobs_performed_run", default=None)
 """The run whose handler is being performed inline."""
@@ -89,6 +92,9 @@ class MemoryRun:
         self.fingerprint: str | None = row["fingerprint"]
         self.key_expires_at: datetime | None = row["key_expires_at"]
         self.latest_key: str | None = row["latest_key"]
+        self.position = next(_positions)
+        """The position of the payload among those with the same `latest_key`."""
+        self.is_overtaken = False
         self.key_taken_by: str | None = None
         self.is_shared = False
         if envelope.after:
@@ -117,6 +123,10 @@ class MemoryRun:
         self.stream: list[StreamEntry] = []
         self.history: list[HistoryEntry] = []
         self.record("accepted", self.run.state)
+
+    @property
+    def is_cancelable(self) -> bool:
+        return self.run.state in CANCELABLE and self.run.replayed_as is None
 
     def has_overdue_key(self, now: datetime) -> bool:
         return self.key_expires_at is not None and self.key_expires_at <= now
@@ -160,7 +170,8 @@ class MemoryRun:
                 payload = merge_result(payload, after.input_fields, encode(run.result))
         self.update(payload=decode(payload), unset_fields=carry_unset(self.run.unset_fields, own_payload, payload))
         self.update(state=RunState.QUEUED, available_at=datetime.now(UTC))
-        self.history[0] = replace(self.history[0], state=RunState.QUEUED)
+        if len(self.history) == 1:  # A store records the acceptance only along with the next event.
+            self.history[0] = replace(self.history[0], state=RunState.QUEUED)
 
 
 class MemoryRuns:
@@ -198,9 +209,8 @@ class MemoryRuns:
             for envelope in envelopes:
                 # An earlier link of a chain may have resolved to an existing run.
                 after = tuple(link.model_copy(update={"id": resolved.get(link.id, link.id)}) for link in envelope.after)
-                accepted = self._add(
-                    MemoryRun(envelope.model_copy(update={"after": after})), is_held=envelope.id in held
-                )
+                new = MemoryRun(envelope.model_copy(update={"after": after}))
+                accepted = self._add(new, is_held=envelope.id in held)
                 if not accepted.existing:
                     undo.callback(self.discard, envelope.id)
                 resolved[envelope.id] = accepted.run_id
@@ -218,10 +228,9 @@ class MemoryRuns:
         heads: dict[str, str] = {}
         held_heads: set[str] = set()
         for envelope in envelopes:
-            heads[envelope.id] = heads.get(envelope.after[-1].id, envelope.id) if envelope.after else envelope.id
-            first = (
-                None if envelope.idempotency_key is None else self._find_latest(MemoryRun(envelope), "idempotency_key")
-            )
+            previous_id = envelope.after[-1].id if envelope.after else envelope.id
+            heads[envelope.id] = heads.get(previous_id, envelope.id)
+            first = self._find_latest(envelope, "idempotency_key")
             run = first and self._follow(first.run.id).run
             if run and run.state not in TERMINAL and not run.is_blocked:
                 held_heads.add(heads[envelope.id])
@@ -238,7 +247,7 @@ class MemoryRuns:
             raise NeedsHarness("after= with a run that was not dispatched through it")
         if envelope.id in self._runs:
             return Accepted(run_id=envelope.id, existing=True)
-        first = self._find_latest(new, "idempotency_key")
+        first = self._find_latest(envelope, "idempotency_key")
         is_expired = first is not None and first.has_overdue_key(new.run.inserted_at) and not is_held
         holder = None if first is None or is_expired else self._find_key_holder(first, new)
         if holder and not _frees_key(holder, envelope):
@@ -252,13 +261,12 @@ class MemoryRuns:
         if is_expired and earlier and earlier.run.state in REOPENABLE:
             earlier.key_taken_by = (duplicate or new).run.id
         if duplicate is not None:
-            duplicate.is_shared |= duplicate.run.parent != envelope.parent
+            duplicate.is_shared |= duplicate.run.state not in TERMINAL and duplicate.run.parent != envelope.parent
             return Accepted(run_id=duplicate.run.id, existing=True)
         if earlier is not None:
             _follow_key(earlier, new, is_expired=is_expired)
-        elif predecessor is not None:
-            new.latest_key = predecessor.latest_key
         if predecessor is not None:
+            self._inherit(predecessor, new)
             predecessor.update(replayed_as=envelope.id)
             self._predecessors[envelope.id] = predecessor
         if first is not None:
@@ -269,11 +277,25 @@ class MemoryRuns:
             self._blocked[envelope.id] = new
         return Accepted(run_id=envelope.id, existing=False)
 
-    def _find_latest(self, new: MemoryRun, key: str) -> MemoryRun | None:
+    def _inherit(self, predecessor: MemoryRun, new: MemoryRun) -> None:
+        """Give a successor the facts that decide whether it is obsolete if it fails."""
+        run = predecessor.run
+        has_failed = run.state in REOPENABLE
+        if has_failed and (run.attempt or run.available_at <= new.run.inserted_at):
+            new.position = predecessor.position
+        if new.run.replay_of is None:
+            return
+        new.latest_key = predecessor.latest_key
+        if has_failed:
+            new.is_overtaken = predecessor.is_overtaken or self._find_newer_payload(predecessor) is not None
+            new.key_taken_by = predecessor.key_taken_by
+            new.is_shared = predecessor.is_shared
+
+    def _find_latest(self, new: Envelope | Run, key: str) -> MemoryRun | None:
         """Return the latest run of the same job and tenant that has the same `key` field."""
         identify = attrgetter("tenant", "job", key)
-        candidates = () if getattr(new.run, key) is None else reversed(self._runs.values())
-        return next((other for other in candidates if identify(other.run) == identify(new.run)), None)
+        candidates = () if getattr(new, key) is None else reversed(self._runs.values())
+        return next((other for other in candidates if identify(other.run) == identify(new)), None)
 
     def _find_key_holder(self, first: MemoryRun, new: MemoryRun) -> MemoryRun:
         """Return the run that now does the work of `first`, whose key has not expired."""
@@ -288,7 +310,7 @@ class MemoryRuns:
         return holder
 
     def _find_duplicate(self, new: MemoryRun) -> MemoryRun | None:
-        duplicate = self._find_latest(new, "unique_digest")
+        duplicate = self._find_latest(new.run, "unique_digest")
         if duplicate is None:
             return None
         run = duplicate.run
@@ -410,26 +432,36 @@ class MemoryRuns:
         self, run_id: str, *, reason: str | None = None, children: bool = False, force: bool = False
     ) -> Run:
         describe_override(force=force)
-        lineage = [self[run_id]]
-        while lineage[0].run.state is not RunState.CANCELED and lineage[-1] is not self._follow(run_id):
-            lineage.append(self[lineage[-1].run.replayed_as or ""])
-        target = lineage[-1]
+        named = self[run_id]
+        target = named if named.run.state is RunState.CANCELED else self._follow(run_id)
         self._cancel(target, reason, force=force)
         self._canceled_with.pop(target.run.id, None)
-        parent_ids = {stored.run.id for stored in lineage} if children else set[str]()
-        while level := [
-            other for other in self._runs.values() if other.run.parent in parent_ids and not other.is_shared
-        ]:
-            for child in level:
-                self._cancel(child, reason, force=force)
-            parent_ids = {child.run.id for child in level}
+        lineage = [target]
+        while lineage[-1] is not named:
+            lineage.append(self._predecessors[lineage[-1].run.id])
+        shared_ids = self._cancel_children(lineage, reason, force=force) if children else []
         taker_id = target.key_taken_by and self._follow(target.key_taken_by).run.id
-        for note in describe_successors(run_id, target.run, self._follow(run_id).run, taker_id):
+        notes = describe_successors(named.run.id, target.run, self._follow(run_id).run, taker_id)
+        for note in notes + describe_shared(shared_ids):
             logger.warning("%s", note)
         return target.run
 
+    def _cancel_children(self, parents: Sequence[MemoryRun], reason: str | None, *, force: bool) -> list[str]:
+        """Cancel the descendants of runs, and return the IDs of the shared runs that are spared."""
+        parent_ids = {parent.run.id for parent in parents}
+        shared_ids: list[str] = []
+        for child in self._runs.values():  # A child is always added after its parent.
+            if child.run.parent not in parent_ids:
+                continue
+            if not child.is_shared:
+                self._cancel(child, reason, force=force)
+                parent_ids.add(child.run.id)
+            elif child.is_cancelable:
+                shared_ids.append(child.run.id)
+        return shared_ids
+
     def _cancel(self, target: MemoryRun, reason: str | None, *, force: bool) -> None:
-        if target.run.state not in CANCELABLE or target.run.replayed_as is not None:
+        if not target.is_cancelable:
             return
         if target.run.state is RunState.RUNNING or (target.has_journal and not force):
             raise NeedsHarness("canceling a handler that has started")
@@ -441,26 +473,22 @@ class MemoryRuns:
         run = stored.run
         if run.replayed_as is not None:
             return Obsolescence(Reason.SUCCESSOR, self._follow(run.id).run.id)
-        for other in reversed(self._runs.values()):
-            is_newer = self._find_original(other).run.id > self._find_original(stored).run.id
-            if (
-                stored.latest_key is not None
-                and other.latest_key == stored.latest_key
-                and other.run.attempt
-                and is_newer
-            ):
-                return Obsolescence(Reason.NEWER_PAYLOAD, other.run.id)
-        if taker_id := stored.key_taken_by or self._find_original(stored).key_taken_by:
-            return Obsolescence(Reason.KEY_REUSE, self._follow(taker_id).run.id)
+        if newer := self._find_newer_payload(stored):
+            return Obsolescence(Reason.NEWER_PAYLOAD, newer.run.id)
+        if stored.is_overtaken:
+            return Obsolescence(Reason.DELETED_NEWER_PAYLOAD)
+        if stored.key_taken_by is not None:
+            return Obsolescence(Reason.KEY_REUSE, self._follow(stored.key_taken_by).run.id)
         parent = self._runs.get(run.parent or "")
         if parent is not None and parent.has_journal and not stored.is_shared:
             raise NeedsHarness("replaying the failed child of a durable run")
         return None
 
-    def _find_original(self, stored: MemoryRun) -> MemoryRun:
-        """Return the first of the failed runs whose work a replay does, or else the run itself."""
-        original = self._runs.get(stored.run.replay_of or "")
-        return self._find_original(original) if original and original.run.state in REOPENABLE else stored
+    def _find_newer_payload(self, stored: MemoryRun) -> MemoryRun | None:
+        """Return the last run that has started with a newer "keep the latest" payload."""
+        candidates = () if stored.latest_key is None else reversed(self._runs.values())
+        started = (other for other in candidates if other.latest_key == stored.latest_key and other.run.attempt)
+        return next((other for other in started if other.position > stored.position), None)
 
     async def _replay_run(
         self, run_id: str, *, delay: Any = None, reason: str | None = None, again: bool = False, force: bool = False
@@ -471,7 +499,7 @@ class MemoryRuns:
         obsolescence = self._find_obsolescence(self[run_id]) if run.state in REOPENABLE else None
         if obsolescence is not None and not (force and obsolescence.allows_force()):
             is_dead_letter = run.state is RunState.DEAD_LETTERED
-            raise RunStateConflict(advise_obsolete(run_id, obsolescence, Recovery(), is_dead_letter=is_dead_letter))
+            raise ReplayRefused(advise_obsolete(run_id, obsolescence, Recovery(), is_dead_letter=is_dead_letter))
         replay_id = new_id()
         key = derive_run_key(envelope) or run_id
         changes = dict.fromkeys(("idempotency_key", "key_expires_in", "run_at", "expires_in", "unique")) | {
@@ -488,7 +516,7 @@ class MemoryRuns:
             changes |= {"after": (), "run_at": run.available_at if delay is None else None}
         replay = envelope.model_copy(update=changes)
         if refusal := check_replay(replay, run.state, run.replayed_as, has_successor=run.replayed_as is not None):
-            raise RunStateConflict(refusal)
+            raise ReplayRefused(refusal)
         return (await self._dispatch(replay)).run_id
 
 

@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from functools import partial
+from itertools import product
 from typing import Any
 
 import pytest
@@ -23,6 +24,8 @@ from actorjobs.testing import InlineDispatcher, RecordingDispatcher, fake_contex
 from actorjobs.testing.harness import JobHarness
 
 calls: list[str] = []
+keys: dict[str, int] = {}
+"""A number for each `ctx.idempotency_key`, in the order of their first use."""
 awaited: dict[str, aj.RunHandle[Any]] = {}
 engines: list[AsyncEngine] = []
 origin = ContextVar("origin", default="unset")
@@ -35,6 +38,10 @@ ERRORS: dict[str, Callable[[], BaseException]] = {
 }
 
 
+def mask_ids(text: str) -> str:
+    return re.sub("[0-9a-f-]{36}", "ID", text)
+
+
 class Order(BaseModel):
     action: str = "succeed"
     password: str = "hunter2hunter2"
@@ -43,6 +50,7 @@ class Order(BaseModel):
 @aj.job("contract:work", retry=aj.Retry(attempts=3, backoff=aj.Fixed(60)))
 async def work(order: Order, ctx: aj.JobContext) -> Order:
     calls.append(order.action)
+    calls.append(f"key {keys.setdefault(ctx.idempotency_key, len(keys))}")
     if order.action in ERRORS:
         raise ERRORS[order.action]()
     match order.action:
@@ -59,6 +67,8 @@ async def work(order: Order, ctx: aj.JobContext) -> Order:
             return object()
         case "failing child":
             await work.dispatch(Order(action="fail"))
+        case "unique child":
+            awaited[order.action] = await work.dispatch(Order(), delay=60, unique=aj.Unique())
         case "later child":
             await work.dispatch(Order(), after=ctx.run_id)
             calls.append("returning")
@@ -89,7 +99,7 @@ async def waiter(order: Order, ctx: aj.DurableContext) -> None:
     try:
         await ctx.wait_for(awaited[order.action])
     except (aj.RunFailed, aj.errors.ResultInvalid) as error:
-        calls.append(re.sub("[0-9a-f-]{36}", "ID", f"{type(error).__name__}: {error}"))
+        calls.append(mask_ids(f"{type(error).__name__}: {error}"))
 
 
 @aj.job("contract:overrun", timeout=0.01, retry=aj.Retry(attempts=1))
@@ -124,6 +134,8 @@ class Subject:
 
     dispatcher: Any
     drain: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
+    expire_keys: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
+    """Let the time of `EXPIRING` pass, which only a virtual clock needs."""
 
     async def dispatch(self, action: str = "succeed", job: Any = work, **options: Any) -> Any:
         return await self.send(self.dispatcher.dispatch(job, Order(action=action), **options))
@@ -132,12 +144,16 @@ class Subject:
         try:
             return await operation
         except aj.ActorJobsError as error:
+            if isinstance(error, aj.RunStateConflict | aj.IdempotencyConflict):
+                calls.append(re.sub(r"^Envelope \d+: ", "", mask_ids(str(error))))
             return type(error)
         finally:
             await self.drain()
 
 
 Scenario = Callable[[Subject], Awaitable[list[Any]]]
+LATEST = aj.Unique(["password"], while_="queued", on_conflict="replace")
+EXPIRING: dict[str, Any] = {"idempotency_key": "key", "key_expires_in": 1e-6}
 
 
 def dispatching(*actions: str, **options: Any) -> Scenario:
@@ -191,21 +207,140 @@ async def replay(subject: Subject) -> list[Any]:
     dependent = await subject.dispatch(after=first)
     second = await subject.send(first.replay(reason="fixed"))
     repeated = await subject.dispatch("fail once", idempotency_key="key")
-    return [first, dependent, second, repeated, await subject.send(second.replay(delay=60))]
+    return [first, dependent, second, repeated, await subject.send(second.replay(delay=60, again=True))]
 
 
 def replaying_canceled(action: str, **options: Any) -> Scenario:
     async def scenario(subject: Subject) -> list[Any]:
-        first = await subject.dispatch(action, **options)
-        await subject.send(first.cancel())
-        return [await subject.send(first.replay(delay=delay)) for delay in (None, 0)]
+        replays = []
+        for delay in (None, 0):
+            first = await subject.dispatch(action, **options)
+            await subject.send(first.cancel())
+            replays.append(await subject.send(first.replay(delay=delay)))
+        return replays
 
     return scenario
 
 
 async def replayed_link(subject: Subject) -> list[Any]:
-    [last] = await chaining("succeed")(subject)
-    return [await subject.send(last.replay(delay=delay)) for delay in (None, 60)]
+    links = await chaining("succeed", "succeed")(subject)
+    return [
+        await subject.send(link.replay(delay=delay, again=True)) for link, delay in zip(links, (None, 60), strict=True)
+    ]
+
+
+def replaying_with_overrides(action: str, **options: Any) -> Scenario:
+    """Try each override twice on a new run, and once on its successor."""
+
+    async def scenario(subject: Subject) -> list[Any]:
+        handles = []
+        for again, force in product((False, True), repeat=2):
+            first = await subject.dispatch(action, **options)
+            replays = [await subject.send(first.replay(again=again, force=force)) for _ in range(2)]
+            if isinstance(replays[0], aj.RunHandle):
+                replays.append(await subject.send(replays[0].replay(again=again, force=force)))
+            handles += [first, *replays]
+        return handles
+
+    return scenario
+
+
+async def canceled_dead_letter(subject: Subject) -> list[Any]:
+    first = await subject.dispatch("fail")
+    dependent = await subject.dispatch(after=first)
+    await subject.send(first.cancel("no need"))
+    return [first, dependent]
+
+
+async def canceled_successor(subject: Subject) -> list[Any]:
+    first = await subject.dispatch("fail")
+    second = await subject.send(first.replay())
+    third = await subject.send(second.replay(delay=60))
+    calls.append((await subject.send(first.cancel("no need"))).state)
+    return [first, second, third]
+
+
+async def repeated_cancellation(subject: Subject) -> list[Any]:
+    first = await subject.dispatch(delay=60)
+    await subject.send(first.cancel())
+    second = await subject.send(first.replay())
+    await subject.send(first.cancel())
+    return [first, second]
+
+
+def canceling_children(action: str, *, is_shared: bool) -> Scenario:
+    async def scenario(subject: Subject) -> list[Any]:
+        parent = await subject.dispatch(action)
+        if is_shared:
+            await subject.dispatch(delay=60, unique=aj.Unique())
+        await subject.send(parent.cancel(children=True))
+        return [parent, awaited.pop(action)]
+
+    return scenario
+
+
+def overtaking(action: str, **options: Any) -> Scenario:
+    """Replay both payloads of a key, each without and with `force`. The older one has failed."""
+
+    async def scenario(subject: Subject) -> list[Any]:
+        older = await subject.dispatch("fail", unique=LATEST)
+        newer = await subject.dispatch(action, unique=LATEST, **options)
+        replays = [await subject.send(older.replay(force=force)) for force in (False, True)]
+        successor = next(replay for replay in replays if isinstance(replay, aj.RunHandle))
+        return [older, newer, *replays, await subject.send(newer.replay()), await subject.send(successor.replay())]
+
+    return scenario
+
+
+async def overtaken_before_due(subject: Subject) -> list[Any]:
+    older = await subject.dispatch("fail", unique=LATEST, delay=60)
+    await subject.send(older.cancel())
+    newer = await subject.dispatch(unique=LATEST)
+    refused, forced = [await subject.send(older.replay(delay=0, force=force)) for force in (False, True)]
+    return [older, newer, refused, forced, await subject.send(forced.replay())]
+
+
+def reusing_expired_key(*actions: str, **options: Any) -> Scenario:
+    async def scenario(subject: Subject) -> list[Any]:
+        handles = []
+        for action in actions:
+            handles.append(await subject.dispatch(action, **EXPIRING, **options))
+            await subject.expire_keys()
+        return handles
+
+    return scenario
+
+
+async def run_whose_key_was_taken(subject: Subject) -> list[Any]:
+    first = await subject.dispatch("fail", **EXPIRING)
+    second = await subject.send(first.replay())
+    await subject.expire_keys()
+    taker = await subject.dispatch(delay=60, **EXPIRING)
+    refused, forced = [await subject.send(second.replay(force=force)) for force in (False, True)]
+    refused_again = await subject.send(forced.replay())
+    await subject.send(first.cancel())
+    return [first, second, taker, refused, forced, refused_again]
+
+
+async def expired_key_of_blocked_run(subject: Subject) -> list[Any]:
+    dependency = await subject.dispatch("fail once")
+    blocked = await subject.dispatch(after=dependency, **EXPIRING)
+    await subject.expire_keys()
+    second = await subject.dispatch(**EXPIRING)
+    await subject.send(dependency.replay())
+    return [blocked, second]
+
+
+def repeating_expired_chain(action: str) -> Scenario:
+    async def scenario(subject: Subject) -> list[Any]:
+        handles = []
+        for _ in range(2):
+            chain = aj.chain(work.options(**EXPIRING).step(Order()), work.step(Order(action=action)), work.step())
+            handles.append(await subject.send(chain.dispatch()))
+            await subject.expire_keys()
+        return handles
+
+    return scenario
 
 
 async def context_variables(subject: Subject) -> list[Any]:
@@ -267,6 +402,8 @@ ACCEPTING = {
     "unique while queued": dispatching("succeed", "succeed", unique=aj.Unique(while_="queued")),
     "unique per period": dispatching("succeed", "succeed", "fail", "fail", unique=aj.Unique(period=366 * 86400)),
     "replay of a delayed run": replaying_canceled("succeed", delay=3600),
+    "replay of an unfinished run": replaying_with_overrides("succeed", delay=60),
+    "repeated cancellation": repeated_cancellation,
     "transactions": transactions,
 }
 PERFORMING = {
@@ -293,6 +430,25 @@ PERFORMING = {
     "expiry of a started run": dispatching("snooze", "error", expires_in=600),
     "context variables": context_variables,
     "awaited runs": awaited_runs,
+    "replay of a success": replaying_with_overrides("succeed"),
+    "replay of a failure": replaying_with_overrides("fail"),
+    "canceled dead letter": canceled_dead_letter,
+    "canceled successor": canceled_successor,
+    "canceled child": canceling_children("unique child", is_shared=False),
+    "shared child": canceling_children("unique child", is_shared=True),
+    "overtaken by a success": overtaking("succeed"),
+    "overtaken by a failure": overtaking("cancel"),
+    "overtaken before it was due": overtaken_before_due,
+    "newer payload has not started": overtaking("succeed", delay=60),
+    "expired key after a success": reusing_expired_key("succeed", "succeed", "other"),
+    "expired key with the same payload": reusing_expired_key("fail", "fail", "fail", on_failed_key="return"),
+    "expired key with another payload": reusing_expired_key("fail", "cancel", "cancel", "succeed"),
+    "expired key of an unfinished run": reusing_expired_key("snooze", "snooze", "succeed"),
+    "expired key of a blocked run": expired_key_of_blocked_run,
+    "run whose key was taken": run_whose_key_was_taken,
+    "expired key of a succeeded chain": repeating_expired_chain("succeed"),
+    "expired key of a failed chain": repeating_expired_chain("fail"),
+    "expired key of an unfinished chain": repeating_expired_chain("snooze"),
 }
 UNCOMPARED_FIELDS = ("namespace", "traceparent", "trace_id", "claimed_by", "unique_digest")
 
@@ -307,7 +463,7 @@ async def describe(subject: Subject, handle: Any) -> dict[str, Any]:
     progress = await handle.progress()
     fields |= {
         "errors": [(error.name, error.attempt, "hunter2" in error.message) for error in run.errors],
-        "reason": run.reason and re.sub("[0-9a-f-]{36}", "ID", run.reason),
+        "reason": run.reason and mask_ids(run.reason),
         "parent": run.parent not in (None, getattr(subject.dispatcher, "run_id", None)),
         "is_blocked": run.is_blocked,
         "existing": handle.existing,
@@ -322,8 +478,16 @@ async def describe(subject: Subject, handle: Any) -> dict[str, Any]:
 
 async def observe(scenario: Scenario, subject: Subject) -> dict[Any, Any]:
     calls.clear()
+    keys.clear()
     runs = [await describe(subject, handle) for handle in await scenario(subject)]
     return {"calls": calls.copy()} | {(index, name): run[name] for index, run in enumerate(runs) for name in run}
+
+
+def pop_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return and clear the warnings of dispatches and cancellations."""
+    records = [record for record in caplog.records if record.name in ("actorjobs", "actorjobs.store")]
+    caplog.clear()
+    return [mask_ids(record.getMessage()) for record in records if record.levelname == "WARNING"]
 
 
 @pytest.fixture(autouse=True)
@@ -335,13 +499,17 @@ async def _engine(sqlite_url: str) -> AsyncIterator[None]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ACCEPTING | PERFORMING)
-async def test_inline_dispatcher_matches_a_runtime(name: str, sqlite_url: str) -> None:
+async def test_inline_dispatcher_matches_a_runtime(
+    name: str, sqlite_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
     scenario = (ACCEPTING | PERFORMING)[name]
     origin.set("test")
     async with JobHarness(work, durable, waiter, long_sleep, store=sqlite_url) as harness:
-        expected = await observe(scenario, Subject(harness.runtime, harness.drain))
+        expected = await observe(scenario, Subject(harness.runtime, harness.drain, partial(harness.advance, 1)))
+    warnings = pop_warnings(caplog)
     with InlineDispatcher(on_error=lambda error, job: None) as inline:
         assert await observe(scenario, Subject(inline)) == expected
+    assert pop_warnings(caplog) == warnings
 
 
 @pytest.mark.slow_variants
@@ -382,7 +550,7 @@ async def test_durable_wait_is_refused_despite_on_error(action: str) -> None:
 async def test_operations_that_need_a_store_are_refused(make: Callable[[], Any]) -> None:
     dispatch = partial(make().dispatch, work, Order(), delay=60, unique=aj.Unique(on_conflict="replace"))
     handle = await dispatch()
-    for operation in (dispatch, handle.replay, handle.result, partial(make().dispatch, work, Order(), after=new_id())):
+    for operation in (dispatch, handle.result, partial(make().dispatch, work, Order(), after=new_id())):
         with pytest.raises((aj.InvalidOption, aj.ResultTimeout), match="job_harness"):
             await operation()
 
@@ -421,6 +589,16 @@ async def test_expired_run_is_refused() -> None:
         with pytest.raises(aj.InvalidOption, match=r"expires.*job_harness"):
             await first.replay()
     assert "succeed" not in calls
+
+
+async def test_recovery_of_a_durable_dead_letter_is_refused() -> None:
+    with InlineDispatcher(on_error=lambda error, job: None):
+        dispatch = partial(durable.dispatch, Order(action="fail"), **EXPIRING)
+        run = await dispatch()
+        for operation in (run.cancel, run.replay, dispatch):
+            with pytest.raises(aj.InvalidOption, match="job_harness"):
+                await operation()
+        assert (await run.cancel(force=True)).state is aj.RunState.CANCELED
 
 
 async def test_chain_without_a_stored_result_is_refused() -> None:
@@ -494,9 +672,8 @@ async def test_step_is_recorded_only_if_its_transaction_commits() -> None:
 async def test_handler_cannot_swallow_a_refusal() -> None:
     @aj.job("contract:swallow")
     async def swallow() -> None:
-        child = await work.dispatch(Order(), delay=60)
         with suppress(Exception):
-            await child.replay()
+            await work.dispatch(Order(), after=new_id())
 
     with InlineDispatcher(jobs=[swallow]), pytest.raises(aj.InvalidOption, match="job_harness"):
         await swallow.dispatch()
