@@ -350,7 +350,7 @@ class BrokerSuite:
         assert (await client.runs.wait(dead.id, timeout=60)).state is RunState.DEAD_LETTERED
         await done.result(timeout=60)
         await client.runs.retry(dead.id)
-        replayed = await client.runs.replay(done.id)
+        replayed = await client.runs.replay(done.id, again=True)
         assert await dead.result(timeout=60) == "attempt 4"
         assert await replayed.result(timeout=60) == "attempt 1"
 

@@ -95,7 +95,7 @@ async def test_every_kind_of_dispatch(every_url: str) -> None:
             run = await count.options(tx=tx, idempotency_key="once").dispatch(LARGE)
             await tx.commit()
         assert await run.result(100) == len(LARGE)
-        assert await (await runtime.runs.replay(run.id)).result(100) == len(LARGE)
+        assert await (await runtime.runs.replay(run.id, again=True)).result(100) == len(LARGE)
         chain = await aj.chain(echo.step(LARGE), count.step(suffix=LARGE)).dispatch()
         assert await chain.result(100) == 2 * len(LARGE)
         with pytest.raises(aj.PayloadInvalid, match="max_size="):

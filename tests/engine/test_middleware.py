@@ -327,6 +327,7 @@ async def test_dispatch_middleware_can_modify_observe_and_reject(make_runtime: M
         many = await runtime.dispatch_many([double.envelope(Work(n=n)) for n in range(3, 6)])
         assert seen == [first.id, second.id, *(handle.id for handle in many)]
         assert {run.tags for run in await runtime.runs.list()} == {("stamped",)}
+        await first.cancel()
         assert (await (await first.replay()).run()).tags == ("stamped",)
         with pytest.raises(aj.InvalidOption, match="unlucky"):
             await double.dispatch(Work(n=13))

@@ -91,13 +91,14 @@ async def test_batch_continues_after_failed_runs_are_retried(make_runtime: MakeR
 
 
 @pytest.mark.slow
-async def test_batch_continues_without_deleted_runs(make_runtime: MakeRuntime) -> None:
+async def test_batch_continues_without_a_run_that_is_deleted_by_force(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         async with runtime.batch("sum", then=total) as batch:
             for n in (-1, 3):
                 await batch.dispatch(part, Part(n=n))
         assert (await ended(runtime, batch)).state is aj.types.BatchState.FAILED
-        await runtime.runs.delete_many(batch=batch.id, state="dead_lettered")
+        [failed] = await runtime.runs.list(batch=batch.id, state="dead_lettered")
+        await runtime.runs.delete(failed.id, force=True)
         async with asyncio.timeout(60):
             while (await batch.progress()).state is not aj.types.BatchState.SUCCEEDED:
                 await asyncio.sleep(0.05)

@@ -85,7 +85,7 @@ async def test_replayed_callback_has_access_to_batch(runtime: aj.Runtime, clock:
     await clock.advance(1)
     [callback] = await runtime.runs.list(job=handle.name)
     for _ in range(2):
-        callback = await (await runtime.runs.replay(callback.id)).run()
+        callback = await (await runtime.runs.replay(callback.id, again=True)).run()
         await clock.advance(1)
     assert done == ["row", *["sum of ['row']"] * 3]
     info = await batch.progress()

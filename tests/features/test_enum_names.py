@@ -50,7 +50,7 @@ async def test_member_is_stored_and_found_as_its_value(every_url: str, create_en
             await runtime.queues.pause(name, reason=name)
             await runtime.schedules.pause(name, reason=name)
             await runtime.limits.pause(name)
-            await runtime.runs.replay(run.id)
+            await runtime.runs.replay(run.id, again=True)
         async with runtime.batch(name, key=name):
             pass
         stored = [

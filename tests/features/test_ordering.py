@@ -374,7 +374,7 @@ async def test_replaced_and_replayed_runs_go_to_the_end(every_url: str) -> None:
         await latest.dispatch("old", trouble="snooze")
         await apply.dispatch("B")
         await harness.drain()
-        await first.replay()
+        await first.replay(again=True)
         await latest.dispatch("C")
         await harness.drain()
     assert done == list("ABAC")

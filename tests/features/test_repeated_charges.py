@@ -44,15 +44,27 @@ async def harness(every_url: str) -> AsyncIterator[JobHarness]:
 
 
 @pytest.mark.parametrize("error", ["timeout", "fail"])
-@pytest.mark.parametrize("seconds", [1, 61])
-async def test_other_payload_after_a_failure_is_not_charged(harness: JobHarness, error: str, seconds: int) -> None:
+@pytest.mark.parametrize(("seconds", "expected"), [(1, [100]), (61, [100, 200])], ids=["unexpired", "expired"])
+async def test_other_payload_after_a_failure_is_charged_only_once_the_key_has_expired(
+    harness: JobHarness, error: str, seconds: int, expected: list[int]
+) -> None:
     first = await keyed.dispatch(100, error)
     await harness.advance(seconds)
     await keyed.dispatch(200)
     await harness.advance(1)
-    await harness.runtime.runs.replay(first.id, payload={"cents": 300})
+    with pytest.raises(aj.RunStateConflict, match="obsolete"):
+        await harness.runtime.runs.replay(first.id, payload={"cents": 300})
     await harness.advance(1)
-    assert list(charges.values()) == [100]
+    assert list(charges.values()) == expected
+
+
+@pytest.mark.parametrize("error", ["timeout", "fail"])
+async def test_edited_replay_of_a_failure_is_not_charged(harness: JobHarness, error: str) -> None:
+    first = await keyed.dispatch(100, error)
+    await harness.advance(61)
+    replay = await harness.runtime.runs.replay(first.id, payload={"cents": 300})
+    await harness.advance(1)
+    assert ((await replay.run()).state, list(charges.values())) == ("succeeded", [100])
 
 
 async def test_dispatch_after_a_deleted_timeout_is_not_charged(harness: JobHarness) -> None:
@@ -67,9 +79,11 @@ async def test_dispatch_after_a_deleted_timeout_is_not_charged(harness: JobHarne
 async def test_edited_replay_that_is_submitted_twice_is_charged_once(harness: JobHarness) -> None:
     first = await charge.dispatch(100)
     await harness.advance(1)
-    for _ in range(2):
-        await harness.runtime.runs.replay(first.id, payload={"cents": 200})
-        await harness.advance(1)
+    await harness.runtime.runs.replay(first.id, payload={"cents": 200}, again=True)
+    await harness.advance(1)
+    with pytest.raises(aj.RunStateConflict, match="already been replayed"):
+        await harness.runtime.runs.replay(first.id, payload={"cents": 200}, again=True)
+    await harness.advance(1)
     assert list(charges.values()) == [100, 200]
 
 

@@ -141,7 +141,7 @@ async def test_successor_continues_batch_and_chain(runtime: aj.Runtime, how: str
         new = await old.replay()
     if how == "replay of a replay":
         assert await new.result(timeout=60) == "bad"
-        await old.replay()  # This creates an independent copy.
+        await new.replay(again=True)  # This creates an independent copy.
     info = await ended(runtime, batch)
     assert (info.state, info.done, info.failed, info.total) == ("succeeded", 2, 0, 2)
     assert seen == ["bad", "good"]
@@ -165,7 +165,7 @@ async def test_the_work_is_not_done_twice(runtime: aj.Runtime) -> None:
         old = await batch.dispatch(work, "bad")
     await fail_then_fix(runtime)
     new = await old.replay()
-    with pytest.raises(aj.DuplicateRun, match=f"replaced by run {new.id}. Retry that run instead"):
+    with pytest.raises(aj.DuplicateRun, match=f"run {new.id} has superseded it"):
         await runtime.runs.retry(old.id)
     await runtime.batches.retry(batch.id)
     assert (await ended(runtime, batch)).total == 1

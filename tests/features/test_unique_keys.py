@@ -244,7 +244,7 @@ async def test_latest_payload_is_accepted_without_an_order(
     assert await writes.perform(runtime, clock, *envelopes) == [2, 1]
 
 
-async def test_manual_retry_of_an_older_run_writes_last(sqlite_url: str, clock: aj.VirtualClock) -> None:
+async def test_forced_retry_of_an_older_run_writes_last(sqlite_url: str, clock: aj.VirtualClock) -> None:
     writes = Writes()
     save = writes.define(retry=aj.Retry(1))
     async with aj.Runtime(store=sqlite_url, jobs=[save], clock=clock) as runtime:
@@ -252,6 +252,6 @@ async def test_manual_retry_of_an_older_run_writes_last(sqlite_url: str, clock: 
         await clock.settle()
         await save.dispatch(Edit(value=2))
         await clock.settle()
-        await runtime.runs.retry(old.id)
+        await runtime.runs.retry(old.id, force=True)
         await clock.settle()
     assert writes.values == [2, 1]

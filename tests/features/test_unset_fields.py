@@ -125,19 +125,20 @@ async def test_each_run_of_a_bulk_dispatch_has_its_own_set_fields(runtime: aj.Ru
 
 @pytest.mark.slow
 async def test_replay_keeps_or_replaces_the_set_fields(runtime: aj.Runtime) -> None:
-    run = await update.dispatch(RENAME)
-    await run.result()
-    edits = [None, CLEAR, FULL, RENAME.model_dump() | {"is_active": False}, {"id": 2}]
-    replays = [await (await runtime.runs.replay(run.id, payload=edit)).result() for edit in edits]
+    replays = []
+    for edit in (None, CLEAR, FULL, RENAME.model_dump() | {"is_active": False}, {"id": 2}):
+        run = await update.dispatch(RENAME)
+        await run.result()
+        replays.append(await (await runtime.runs.replay(run.id, payload=edit, again=True)).result())
     assert replays == [dump(RENAME), dump(CLEAR), dump(FULL), dump(RENAME) | {"is_active": False}, {"id": 2}]
 
 
 @pytest.mark.slow
 async def test_model_in_the_arguments_of_a_replay_brings_its_set_fields(runtime: aj.Runtime) -> None:
-    run = await update_user.dispatch([RENAME], "import")
-    await run.result()
     for changes, expected in ((CLEAR, dump(CLEAR)), (RENAME.model_dump() | {"id": 2}, {"id": 2, "name": "new"})):
-        replay = await runtime.runs.replay(run.id, payload={"changes": [changes], "reason": "fix"})
+        run = await update_user.dispatch([RENAME], "import")
+        await run.result()
+        replay = await runtime.runs.replay(run.id, payload={"changes": [changes], "reason": "fix"}, again=True)
         assert await replay.result() == expected
 
 
@@ -199,7 +200,7 @@ async def test_encrypted_payload_keeps_the_set_fields(make_runtime: MakeRuntime)
     async with make_runtime(update, encryption=aj.Keys(aj.Keys.generate())) as runtime:
         runs = await runtime.dispatch_many(update.envelopes(UPDATES))
         assert await get_results(runs) == list(map(dump, UPDATES))
-        assert await (await runtime.runs.replay(runs[0].id)).result() == dump(RENAME)
+        assert await (await runtime.runs.replay(runs[0].id, again=True)).result() == dump(RENAME)
 
 
 async def copy_with_email(envelope: aj.Envelope, call_next: DispatchNext) -> Any:
@@ -258,7 +259,7 @@ async def test_older_release_ignores_a_new_parameter_but_not_the_set_fields(make
 async def test_doubles_keep_the_set_fields() -> None:
     with InlineDispatcher():
         runs = [await update.dispatch(RENAME), await aj.chain(source.step(), update_user.step([RENAME])).dispatch()]
-        runs.append(await runs[1].replay())
+        runs.append(await runs[1].replay(again=True))
         assert await get_results(runs) == [dump(RENAME)] * 3
     with InlineDispatcher(on_error=lambda *_: None):
         await fail.dispatch(RENAME)
@@ -271,9 +272,11 @@ async def test_doubles_keep_the_set_fields() -> None:
 @pytest.mark.slow
 async def test_edit_of_a_stored_payload_keeps_aliased_fields(make_runtime: MakeRuntime) -> None:
     async with make_runtime(rename) as runtime:
-        run = await (await rename.dispatch(Profile(id=1, fullName="Ann"))).run()
-        for payload in ({**run.payload, "id": 2}, {"id": 2, "fullName": "Ann"}):
-            replay = await runtime.runs.replay(run.id, payload=payload)
+        stored = await (await rename.dispatch(Profile(id=1, fullName="Ann"))).run()
+        for payload in ({**stored.payload, "id": 2}, {"id": 2, "fullName": "Ann"}):
+            run = await rename.dispatch(Profile(id=1, fullName="Ann"))
+            await run.result()
+            replay = await runtime.runs.replay(run.id, payload=payload, again=True)
             assert await replay.result() == {"id": 2, "full_name": "Ann"}
 
 

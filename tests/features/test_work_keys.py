@@ -80,11 +80,19 @@ async def test_run_without_a_dispatch_key_uses_its_id(make_runtime: MakeRuntime)
 
 @pytest.mark.slow_variants
 @pytest.mark.parametrize("job", [read_key, fulfill, parent], ids=["run", "step", "child"])
-async def test_replay_keeps_the_key(make_runtime: MakeRuntime, job: Any) -> None:
+async def test_replay_keeps_the_key_unless_it_repeats_a_success(make_runtime: MakeRuntime, job: Any) -> None:
+    keyed = job.options(idempotency_key="order-1", tenant="acme")
     async with make_runtime(read_key, fulfill, parent) as runtime:
-        handle = await job.options(idempotency_key="order-1", tenant="acme").dispatch()
-        key = await handle.result(timeout=60)
-        assert await (await runtime.runs.replay(handle.id)).result(timeout=60) == key
+        first = await keyed.dispatch()
+        key = await first.result(timeout=60)
+        await runtime.runs.delete(first.id)
+        canceled = await keyed.options(delay=3600).dispatch()
+        await canceled.cancel()
+        replay = await canceled.replay(delay=0)
+        assert await replay.result(timeout=60) == key
+        new_key = await (await replay.replay(again=True)).result(timeout=60)
+    assert new_key != key
+    assert_is_portable(new_key)
 
 
 async def test_inline_runs_have_the_key_of_a_stored_run(make_runtime: MakeRuntime) -> None:
@@ -95,7 +103,7 @@ async def test_inline_runs_have_the_key_of_a_stored_run(make_runtime: MakeRuntim
     with InlineDispatcher(jobs=[read_key]):
         handle = await keyed.dispatch()
         assert await handle.result() == key
-        assert await (await handle.replay()).result() == key
+        assert await (await handle.replay(again=True)).result() != key
 
 
 def test_derivation_is_stable() -> None:

@@ -364,9 +364,14 @@ async def dispatch(payload: Work, ctx: aj.JobContext[Any]) -> dict[str, Any]:
         "result": await linked.result(timeout=60),
         "run": (await linked.run()).parent,
         "canceled": str((await distant.cancel()).state),
-        "replay": (await (await linked.replay()).run()).replay_of,
+        "replay": (await (await linked.replay(again=True)).run()).replay_of,
         "errors": errors,
     }
+
+
+@aj.job("iso:replay", isolation="process", retry=ONCE)
+async def replay(run_id: str, force: bool) -> str:
+    return (await echo.handle(run_id).replay(delay=0, force=force)).id
 
 
 @aj.job("iso:dispatch-sync", isolation="process", retry=ONCE)

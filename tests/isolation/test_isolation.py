@@ -182,6 +182,18 @@ async def test_progress_and_checkpoints_are_stored(make_runtime: MakeRuntime) ->
 
 
 @pytest.mark.slow
+async def test_handler_replays_an_obsolete_run_only_by_force(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(jobs.replay, jobs.echo) as runtime:
+        obsolete = await jobs.echo.options(delay=3600).dispatch("once")
+        await obsolete.cancel()
+        await runtime.runs.delete((await obsolete.replay()).id)
+        with pytest.raises(aj.RunFailed, match=r"RunStateConflict: .* is obsolete"):
+            await (await jobs.replay.dispatch(obsolete.id, force=False)).result(timeout=60)
+        replay_id = await (await jobs.replay.dispatch(obsolete.id, force=True)).result(timeout=60)
+        assert await jobs.echo.handle(replay_id).result(timeout=60) == "once"
+
+
+@pytest.mark.slow
 async def test_dispatches_go_through_the_worker(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.dispatch, jobs.dispatch_sync, jobs.echo) as runtime:
         handle = await jobs.dispatch.options(tenant="acme").dispatch(Work())

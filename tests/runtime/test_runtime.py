@@ -433,6 +433,9 @@ async def test_managing_runs(make_runtime: MakeRuntime) -> None:
         assert reopened.state is aj.RunState.QUEUED
         with pytest.raises(aj.RunStateConflict, match=r"but it is queued\. .* reschedule it"):
             await runtime.runs.retry(handles[1].id)
+        with pytest.raises(aj.RunStateConflict, match="only a finished run can be replayed"):
+            await runtime.runs.replay(handles[2].id)
+        await handles[2].cancel()
         again = await runtime.runs.replay(handles[2].id)
         assert (await again.run()).replay_of == handles[2].id
         await runtime.runs.delete(handles[3].id)

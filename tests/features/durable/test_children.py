@@ -170,7 +170,7 @@ async def test_caught_child_failure_is_unchanged_on_resume(runtime: aj.Runtime, 
 
     run = await start(clock, parent)
     fix()
-    await runtime.runs.retry_many(parent=run.id)
+    await runtime.runs.retry_many(parent=run.id, force=True)
     await clock.advance(minutes=5)
     assert ((await run.run()).result, done) == ("dead_lettered", ["child"])
 

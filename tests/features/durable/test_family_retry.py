@@ -88,12 +88,15 @@ async def test_bulk_retry_needs_one_pass(harness: JobHarness, monkeypatch: pytes
 
 
 @pytest.mark.slow
-async def test_parent_criterion_overrides_the_skip_only_for_a_retry(harness: JobHarness) -> None:
+async def test_only_force_recovers_a_child_that_its_parent_continued_without(harness: JobHarness) -> None:
     runs = harness.runtime.runs
     [run] = await runs.list(job=parent.name)
     criteria: dict[str, Any] = {"parent": run.id, "payload": {"item": "optional"}}
     assert (await runs.replay_many(**criteria)).done == 0
-    assert (await runs.retry_many(**criteria)).done == 1
+    assert (await runs.retry_many(**criteria)).done == 0
+    assert (await runs.retry_many(**criteria, force=True)).done == 1
+    await harness.advance(5)
+    assert done == ["optional"]
 
 
 async def test_included_children_count_in_the_result_and_toward_the_rate(harness: JobHarness) -> None:

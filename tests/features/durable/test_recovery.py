@@ -144,10 +144,9 @@ async def test_compensated_run_can_only_start_over(harness: JobHarness, cause: s
 async def test_keys_change_after_each_compensation_and_only_then(harness: JobHarness) -> None:
     keyed = saga.options(idempotency_key="7", on_failed_key="new")
     runs = harness.runtime.runs
-    first = await perform(harness, keyed.dispatch(), "charge")
+    run = await perform(harness, keyed.dispatch(), "charge")
     for outage in ("ship", "charge", "ship", ""):
-        await perform(harness, runs.replay(first.id), outage)
-    await perform(harness, runs.replay(first.id))
+        run = await perform(harness, runs.replay(run.id), outage)
     assert done == UNDONE * 2 + SHIPPED
 
 
@@ -184,7 +183,7 @@ async def test_run_continues_after_its_compensation(harness: JobHarness, cause: 
 @pytest.mark.slow
 async def test_replay_of_a_run_that_returned_after_a_compensation_starts_over(harness: JobHarness) -> None:
     run = await perform(harness, fallback.dispatch(), "email", "stop")
-    await perform(harness, run.replay())
+    await perform(harness, run.replay(again=True))
     assert done == ["charge", "text", "charge", "email", "ship"]
 
 
@@ -209,7 +208,7 @@ async def test_parent_of_a_deleted_child_is_retried_from_its_dispatch(harness: J
     [child] = await runs.list(job=saga.name)
     async with harness.runtime.store.engine.begin() as connection:  # Unlike an erasure, `runs.delete` spares it.
         await connection.run_sync(delete_runs, [child.id])
-    with pytest.raises(aj.RunStateConflict, match="from the step that dispatched it"):
+    with pytest.raises(aj.RunStateConflict, match="from the step that dispatched that run"):
         await runs.retry(run.id)
     await perform(harness, runs.retry(run.id, from_step="order"))
     assert done == SHIPPED
@@ -219,8 +218,8 @@ async def test_parent_of_a_deleted_child_is_retried_from_its_dispatch(harness: J
 async def test_forced_retry_keeps_the_keys_and_is_audited(harness: JobHarness) -> None:
     runs = harness.runtime.runs
     run = await perform(harness, saga.dispatch(), "ship", "refund")
-    with pytest.raises(aj.InvalidOption, match="from_step"):
-        await runs.retry(run.id, force=True)
+    await perform(harness, runs.retry(run.id, force=True), "refund")  # Without a step, it only resumes the refund.
+    assert ((await run.run()).state, done) == ("dead_lettered", ["charge", "pack"])
     await perform(harness, runs.retry(run.id, from_step="charge", force=True))
     assert ((await run.run()).state, done) == ("succeeded", SHIPPED)
     assert any("from step 'charge' by force" in entry.target for entry in await harness.runtime.audit.list())
@@ -229,8 +228,10 @@ async def test_forced_retry_keeps_the_keys_and_is_audited(harness: JobHarness) -
 @pytest.mark.slow
 async def test_failed_compensation_is_dismissed_only_by_force(harness: JobHarness) -> None:
     run = await perform(harness, saga.dispatch(), "ship", "refund")
-    assert (await harness.runtime.runs.cancel(run.id)).state == "dead_lettered"
-    assert (await harness.runtime.runs.cancel(run.id, force=True)).state == "canceled"
+    await perform(harness, run.cancel(), "refund")
+    assert (await run.run()).state == "dead_lettered"
+    assert (await perform(harness, run.cancel(force=True))).state == "canceled"
+    assert done == ["charge", "pack"]
 
 
 @pytest.mark.slow
@@ -556,7 +557,7 @@ async def test_compensation_that_returns_a_handle_is_advised_to_return_its_id(sq
 
 
 @pytest.mark.slow
-async def test_replays_keep_their_keys_after_shielded_cleanup(sqlite_url: str) -> None:
+async def test_steps_keep_their_keys_after_shielded_cleanup(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("charge", call, "charge")
         try:
@@ -567,6 +568,5 @@ async def test_replays_keep_their_keys_after_shielded_cleanup(sqlite_url: str) -
     job = define(handler, retry=ONCE)
     async with JobHarness(job, store=sqlite_url) as harness:
         run = await perform(harness, job.dispatch(), "ship")
-        await perform(harness, harness.runtime.runs.retry(run.id))
-        await perform(harness, harness.runtime.runs.replay(run.id))
+        await perform(harness, harness.runtime.runs.retry(run.id, from_step="charge"))
         assert done == ["charge", "clean", "ship", "clean"]

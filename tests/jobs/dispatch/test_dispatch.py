@@ -97,8 +97,10 @@ class Recorder:
         self.calls.append(("cancel", run_id, reason))
         return self._run()
 
-    async def _replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
-        self.calls.append(("replay", run_id, delay, reason))
+    async def _replay_run(
+        self, run_id: str, *, delay: Any = None, reason: str | None = None, again: bool = False, force: bool = False
+    ) -> str:
+        self.calls.append(("replay", run_id, delay, reason, again, force))
         return "replayed"
 
     async def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:
@@ -402,10 +404,10 @@ async def test_a_handle_manages_its_run() -> None:
         handle = welcome.handle("r1")
         assert await handle.run() is run
         assert await handle.cancel("enough") is run
-        replayed = await handle.replay(delay=timedelta(seconds=5), reason="fixed")
+        replayed = await handle.replay(delay=timedelta(seconds=5), reason="fixed", again=True)
         assert [entry.event async for entry in replayed.events()] == ["replayed"]
     assert isinstance(replayed, RunHandle)
-    assert recorder.calls == [("get", "r1"), ("cancel", "r1", "enough"), ("replay", "r1", 5.0, "fixed")]
+    assert recorder.calls == [("get", "r1"), ("cancel", "r1", "enough"), ("replay", "r1", 5.0, "fixed", True, False)]
     assert repr(handle) == "<run r1 of 'mail:welcome'>"
 
 

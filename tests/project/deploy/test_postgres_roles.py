@@ -121,7 +121,7 @@ async def test_each_role_has_the_privileges_it_needs(database: Database, broker:
             await client.runs.cancel(waiting.id)
             assert (await client.runs.get(waiting.id)).state is aj.RunState.CANCELED
             await client.runs.retry(waiting.id)
-            replayed = await client.runs.replay(run.id)
+            replayed = await client.runs.replay(run.id, again=True)
             assert len(await client.runs.list()) == 3
             operation = await client.store.operations.begin("replay", f"run {run.id}")  # The dashboard does this.
             await client.store.operations.report_progress(operation, 1, 1)
@@ -181,7 +181,7 @@ async def test_client_role_can_operate_durable_runs(database: Database) -> None:
         await client.runs.send(durable.key("early"), "greeting")
         run = await client.dispatch(durable.options(idempotency_key="early"))
         assert await run.result(timeout=60) == 2
-        replayed = await client.runs.replay(run.id)
+        replayed = await client.runs.replay(run.id, again=True)
         await client.runs.send(replayed.id, "greeting")
         assert (await client.runs.wait(replayed.id, 60)).result == 2
         for run_id in (replayed.id, run.id):

@@ -77,7 +77,7 @@ async def test_payload_of_an_unknown_job_keeps_its_aliased_fields(broker: Broker
     async with broker.runtime(cleanup, store=any_url) as worker:
         finished = await worker.runs.wait(run.id, timeout=TIMEOUT_SECONDS)
         assert (finished.result, finished.max_attempts) == (True, 5)
-        assert await (await worker.runs.replay(run.id)).result(timeout=TIMEOUT_SECONDS) is True
+        assert await (await worker.runs.replay(run.id, again=True)).result(timeout=TIMEOUT_SECONDS) is True
 
 
 async def test_dead_letter_names_only_the_invalid_field(broker: Broker) -> None:

@@ -334,7 +334,7 @@ async def test_replay(traces: Traces, sqlite_url: str) -> None:
         run = await mail.dispatch(Mail())
         await run.result(timeout=60)
         with traces.provider.get_tracer("ops").start_as_current_span("replay button"):
-            replay = await runtime.runs.replay(run.id)
+            replay = await runtime.runs.replay(run.id, again=True)
         await replay.result(timeout=60)
     assert traces.tree == [
         "send mail",
