@@ -79,7 +79,7 @@ async def test_overtaken_run_stays_obsolete_without_the_newer_runs(shop: Shop, h
     await shop.runs.delete((await shop.find("last")).id)
     await (shop.runs.delete_many(state="succeeded") if how == "deletion" else shop.work(3600))
     assert [run.id for run in await shop.runs.list()] == [old.id]
-    await shop.assert_obsolete(old.id, "a run with a newer payload started before it was deleted")
+    await shop.assert_obsolete(old.id, "a run with a newer payload has started")
 
 
 async def test_deleting_an_older_payload_leaves_the_newer_one_wanted(shop: Shop) -> None:
