@@ -19,6 +19,7 @@ class Reason(Enum):
     KEY_REUSE = "run {} has taken its expired idempotency key"
     DELETED_KEY_REUSE = "a later run took its expired idempotency key before it was deleted"
     PARENT_CONTINUED = "its parent, run {}, stopped waiting for it, and may have done its work in another way"
+    PARENT_UNFINISHED = "its parent, run {}, has stopped waiting for it, and may be doing its work in another way"
     PARENT_REWOUND = "its parent, run {}, was retried from a step before its dispatch"
     PARENT_CANCELED = "its parent, run {}, was canceled"
     PARENT_OBSOLETE = "its parent, run {}, is obsolete"
@@ -27,6 +28,7 @@ class Reason(Enum):
 
 _OF_PARENT = {
     Reason.PARENT_CONTINUED,
+    Reason.PARENT_UNFINISHED,
     Reason.PARENT_REWOUND,
     Reason.PARENT_CANCELED,
     Reason.PARENT_OBSOLETE,

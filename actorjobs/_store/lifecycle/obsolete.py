@@ -135,8 +135,9 @@ class _Family:
         if is_bound and parent.is_canceled and parent.id not in self._restored_ids:
             return Obsolescence(Reason.PARENT_CANCELED, parent.id)
         if run.is_abandoned and run.id not in self._cause_ids:
-            is_rewound = run.abandoned_on == Abandonment.REWIND
-            return Obsolescence(Reason.PARENT_REWOUND if is_rewound else Reason.PARENT_CONTINUED, parent.id)
+            if run.abandoned_on == Abandonment.REWIND:
+                return Obsolescence(Reason.PARENT_REWOUND, parent.id)
+            return Obsolescence(Reason.PARENT_CONTINUED if parent.is_finished else Reason.PARENT_UNFINISHED, parent.id)
         if is_bound and self.decide(parent.id) is not None:
             return Obsolescence(Reason.PARENT_OBSOLETE, parent.id)
         return None

@@ -129,6 +129,15 @@ async def test_child_that_its_parent_continued_without_needs_force(shop: Shop) -
     assert any(target.endswith(" by force") for target in await shop.audited("replay"))
 
 
+async def test_advice_keeps_a_child_whose_parent_has_yet_to_fail(shop: Shop) -> None:
+    parent = await shop.fail(fallback.dispatch(), "first card", "second card")
+    await shop.runtime.queues.pause("default")
+    await shop.runs.retry(parent.id)
+    advice = await shop.advice((await shop.find("first card")).id)
+    assert "wait for its parent" in advice
+    assert "runs cancel" not in advice
+
+
 @pytest.mark.parametrize("how", ["cancel", "force", "delete", "retention"])
 async def test_children_share_the_fate_of_a_durable_parent(shop: Shop, how: str) -> None:
     parent = await shop.fail(order.options(retention=600).dispatch(["a", "b"]), "a", "b")
