@@ -72,7 +72,7 @@ SEARCHED_COLUMNS: Final[Mapping[Kind, tuple[Column[Any], Sequence[str]]]] = {
     "limit key": (limit_keys.c.name, ("name",)),
     "limit setting": (limit_settings.c.name, ("name", "reason")),
     "queue": (queues.c.name, ("reason",)),
-    "operation": (operations.c.id, ("target", "scope", "failed", "error")),
+    "operation": (operations.c.id, ("target", "scope", "failed", "notes", "error")),
     "audit entry": (audit_log.c.id, ("target", "reason", "tenant")),
 }
 """Each record kind's identifying column and the columns that can hold personal data."""
