@@ -59,7 +59,7 @@ stateDiagram-v2
 |---|---|---|---|
 {transitions}
 
-You can also [cancel a dead letter](../production/dead-letters.md#cancel-a-dead-letter), which may first requeue a
+[Canceling a dead letter](../production/dead-letters.md#cancel-a-dead-letter) may first requeue a
 durable run to compensate. Otherwise, a run leaves a terminal state only if you
 [retry it](../production/dead-letters.md), and you can't retry a run that succeeded.
 For runs whose worker dies, see [Poison runs](../explanation/delivery.md#poison-runs).
