@@ -8,14 +8,19 @@ from typing import Any
 import pytest
 from sqlalchemy import Connection, Engine, event, insert
 
-from actorjobs._model.run import new_id
+from actorjobs._jobs.options.unique import Unique
+from actorjobs._model.obsolescence import Reason
+from actorjobs._model.run import Outcome, RunFilter, RunState, new_id
 from actorjobs._store.dependencies.batches import find_pending_actions
+from actorjobs._store.lifecycle.retries import RetryScope
 from actorjobs._store.schema.tables import batches, dependencies, limit_keys, messages, runs, waits
 from actorjobs._store.store import Store
+from actorjobs._support.clock import VirtualClock
 from tests.store.conformance.features.dependencies import after as depending_on
 from tests.store.conformance.retention import KEEP_NOTHING, purge
-from tests.store.conformance.support import accepted, envelope
+from tests.store.conformance.support import JOB, accepted, brought_to, envelope
 from tests.store.growth.history import AGE, add_batches, add_rows, add_runs, count_rows
+from tests.store.support import end_with_journal
 
 SIZE = 2000
 SQLITE_STEPS_PER_ROW = 4
@@ -57,7 +62,7 @@ async def max_rows_read(work: Awaitable[object]) -> int:
     return max(counts)
 
 
-async def add_history(store: Store) -> None:
+async def add_history(store: Store, message_count: int = SIZE) -> None:
     old = await store.now() - AGE
     await store.queues.declare(["idle", "old"])
     await add_runs(store, SIZE)
@@ -67,7 +72,9 @@ async def add_history(store: Store) -> None:
     await add_rows(store, dependencies, [{"depends_on_id": new_id(), "dependent_id": new_id()} for _ in range(SIZE)])
     await add_rows(store, waits, [{"run_id": new_id()} for _ in range(SIZE)], name="w", source="m", state="message")
     message = {"job": "old:job", "name": "m", "state": "received", "value": "1", "sent_at": old, "expires_at": old}
-    await add_rows(store, messages, [{"id": new_id(), "recipient_id": new_id()} for _ in range(SIZE)], **message)
+    await add_rows(
+        store, messages, [{"id": new_id(), "recipient_id": new_id()} for _ in range(message_count)], **message
+    )
 
     def analyze(connection: Connection) -> None:
         names = ", ".join(table.name for table in (runs, batches, dependencies, waits, messages))
@@ -102,6 +109,39 @@ async def test_following_a_chain_does_not_read_all_history(store: Store) -> None
         [last] = await accepted(store, depending_on(last))
     assert await max_rows_read(store.dependencies.find_current(last)) < SIZE / 2
     assert await max_rows_read(store.dependencies.find_failed([last])) < SIZE / 2
+
+
+@pytest.mark.slow
+async def test_recovery_does_not_read_unrelated_runs(store: Store, clock: VirtualClock) -> None:
+    for state in ("dead_lettered", "canceled"):
+        unrelated = [{"id": new_id(), "parent": new_id(), "latest_key": new_id()} for _ in range(SIZE)]
+        template = {"job": JOB, "queue": "old", "priority": 5, "max_attempts": 1, "payload": "{}", "attempt": 1}
+        times = dict.fromkeys(("inserted_at", "available_at", "finished_at"), await store.now() + AGE)
+        await add_rows(store, runs, unrelated, state=state, is_shared=True, **template, **times)
+    await add_history(store, message_count=1)  # The purge would delete them all.
+    parents = [(await end_with_journal(store, Outcome.CANCELED)).run_id for _ in range(2)]
+    latest = {"unique": Unique(by=("n",), while_="queued", on_conflict="replace").to_json()}
+    failed = [(await brought_to(store, RunState.DEAD_LETTERED, parent=parent)).id for parent in parents]
+    failed.append((await brought_to(store, RunState.DEAD_LETTERED, **latest)).id)
+    await brought_to(store, RunState.SUCCEEDED, retention=0.0, **latest)
+    await clock.advance(1)
+    selection = RunFilter(state=(RunState.CANCELED,), job=JOB)
+    scope = RetryScope(selection=RunFilter(state=(RunState.DEAD_LETTERED,)))
+
+    counts = {
+        "refuse": await max_rows_read(store.runs.reopen_many(failed, None, None, scope=scope)),
+        "include children": await max_rows_read(store.runs.list_included_children(parents, selection)),
+        "count children": await max_rows_read(store.runs.list_dead_children(parents)),
+        "list descendants": await max_rows_read(store.runs.list_descendants(parents)),
+        "list shared": await max_rows_read(store.runs.list_shared(failed)),
+        "backfill": await max_rows_read(store.runs.find_backfill_skips(failed, selection)),
+        "delete a parent": await max_rows_read(store.runs.delete(parents[0])),
+        "purge": await max_rows_read(purge(store, {RunState.CANCELED: 0})),
+    }
+    reasons = await store.runs.find_obsolete(failed)
+    assert [reasons[run_id].reason for run_id in failed] == [*[Reason.PARENT_DELETED] * 2, Reason.DELETED_NEWER_PAYLOAD]
+    counts["delete"] = await max_rows_read(store.runs.delete_many(failed))
+    assert {name: count for name, count in counts.items() if count > SIZE / 2} == {}
 
 
 async def test_purge_does_not_wait_for_uncommitted_rows(store: Store) -> None:
