@@ -325,8 +325,8 @@ async def test_replay_reason_is_truncated(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(many)
     async with runtime.client():
         [run_id] = await dispatch_runs(runtime, 1, meta={"kept": 1})
-        replay = await (await runtime.runs.replay(run_id, reason="\0" + "x" * 20_000)).run()
         canceled = await runtime.runs.cancel(run_id, reason="\0" + "x" * 20_000)
+        replay = await (await runtime.runs.replay(run_id, reason="\0" + "x" * 20_000)).run()
     assert replay.meta == {"kept": 1, "replay_reason": canceled.reason}
     assert len(replay.meta["replay_reason"].encode()) <= 8192
 

@@ -196,7 +196,7 @@ def test_no_related_run_keeps_a_compensation_from_finishing(relation: str) -> No
 def test_failed_run_of_a_compensation_prevents_only_a_replay() -> None:
     recovery = decide_recovery(CONTINUED, failed_compensation="undo", ancestor="parent")
     expected = Recovery(can_replay=False, starts_over=True, from_steps=frozenset({"refund", "notify"}))
-    assert without_advice(recovery) == expected
+    assert without_advice(recovery) == expected._replace(failed_run="undo")
     assert "run undo has not succeeded" in recovery.advice
 
 
@@ -231,9 +231,15 @@ def test_compensated_descendant_allows_a_replay_that_starts_over() -> None:
 
 def test_failed_awaited_run_prevents_a_plain_retry() -> None:
     recovery = decide_recovery([], failed_run="child")
-    assert without_advice(recovery) == Recovery(can_retry=False)
+    assert without_advice(recovery) == Recovery(can_retry=False, failed_run="child")
     assert "repeat the failure of run child" in recovery.advice
     assert not decide_recovery([], failed_run="child", descendant="other").can_retry
+
+
+def test_deleted_awaited_run_requires_a_retry_from_its_dispatch() -> None:
+    recovery = decide_recovery([], has_deleted_cause=True)
+    assert without_advice(recovery) == Recovery(can_retry=False)
+    assert "from the step that dispatched that run" in recovery.advice
 
 
 def test_failed_awaited_run_keeps_the_advice_of_a_run_that_cannot_be_retried() -> None:

@@ -15,7 +15,17 @@ from actorjobs._model.run import Envelope, ErrorInfo, Run, RunState
 from actorjobs._store.records import QueueInfo, WorkerMetadata
 from actorjobs._store.reports import LimitUsage, WorkerInfo
 from actorjobs._support.clock import VirtualClock
-from tests.store.conformance.support import EVERYTHING, JOB, QUEUE, accepted, envelope, noted, statements, take
+from tests.store.conformance.support import (
+    EVERYTHING,
+    JOB,
+    QUEUE,
+    accepted,
+    brought_to,
+    envelope,
+    noted,
+    statements,
+    take,
+)
 from tests.store.databases import Stores, write_limit
 
 NOW = datetime(2026, 5, 1, 12, tzinfo=UTC)
@@ -237,9 +247,12 @@ async def test_gives_no_start_estimate_while_a_limit_is_paused(run: Run) -> None
     assert not any("should start" in reason for reason in reasons)
 
 
-def test_replayed_run_names_its_replacement(run: Run) -> None:
-    dead = replace(run, state=RunState.DEAD_LETTERED)
+async def test_replayed_run_names_its_replacement(stores: Stores, sqlite_url: str) -> None:
+    store = await stores.opened(sqlite_url)
+    dead = await brought_to(store, RunState.DEAD_LETTERED)
     assert "runs retry" in explain_run(dead)[1]
-    reasons = explain_run(replace(dead, replayed_as="another"))[1]
-    assert "superseded by run another" in reasons
+    [replay] = await accepted(store, await store.runs.envelope(dead.id))
+    snapshot = RunSnapshot(now=NOW, workers=(), queues={}, recovery=await store.runs.recovery(dead.id))
+    reasons = "\n".join(explain(await store.runs.get(dead.id), snapshot).reasons)
+    assert f"run {replay} has superseded it" in reasons
     assert "runs retry" not in reasons

@@ -1,4 +1,4 @@
-"""The children that a retry includes, and those that a bulk retry or replay skips."""
+"""The children that a retry includes, and those that a retry or replay refuses."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim
 from actorjobs._model.durable import Entry, Role, Wait, WaitResult
 from actorjobs._model.run import Accepted, Outcome, Run, RunState
+from actorjobs._store.lifecycle.retries import RetryScope
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.store import Store
@@ -49,32 +50,32 @@ async def dead_child(store: Store, parent: Claim, **fields: Any) -> str:
     return (await brought_to(store, RunState.DEAD_LETTERED, parent=parent.run_id, **fields)).id
 
 
-async def is_skipped(store: Store, run_id: str) -> bool:
-    [result] = await store.runs.reopen_many([run_id], None, None, skip_abandoned=True)
-    assert isinstance(result, Run) or "has stopped waiting" in str(result)
+async def is_refused(store: Store, run_id: str) -> bool:
+    [result] = await store.runs.reopen_many([run_id], None, None)
+    assert isinstance(result, Run) or "is obsolete, because its parent" in str(result)
     return not isinstance(result, Run)
 
 
-async def replay(store: Store, run_id: str, *, in_bulk: bool) -> Accepted | Exception:
-    new = (await store.runs.envelope(run_id)).model_copy(update={"is_bulk_replay": in_bulk})
+async def replay(store: Store, run_id: str, **changes: Any) -> Accepted | Exception:
+    new = (await store.runs.envelope(run_id)).model_copy(update=changes)
     [result] = await store.dispatches.insert([new])
     return result
 
 
-async def replay_and_fail(store: Store, run_id: str) -> str:
-    result = await replay(store, run_id, in_bulk=False)
+async def replay_and_fail(store: Store, run_id: str, **changes: Any) -> str:
+    result = await replay(store, run_id, **changes)
     assert isinstance(result, Accepted)
     await write_row(store, result.run_id, state=RunState.DEAD_LETTERED.value)
     return result.run_id
 
 
-async def test_child_whose_failure_was_received_is_skipped_until_the_skip_is_overridden(store: Store) -> None:
+async def test_child_whose_failure_was_received_is_refused_without_force(store: Store) -> None:
     parent = await taken(store)
     child = await dead_child(store, parent)
     await wait(store, parent, child)
-    assert await is_skipped(store, child)
-    assert "has stopped waiting" in str(await replay(store, child, in_bulk=True))
-    [run] = await store.runs.reopen_many([child], None, None)
+    assert await is_refused(store, child)
+    assert "stopped waiting for it" in str(await replay(store, child))
+    [run] = await store.runs.reopen_many([child], None, None, scope=RetryScope(force=True))
     assert isinstance(run, Run)
 
 
@@ -85,8 +86,8 @@ async def test_timeout_abandons_only_unsuccessful_children(store: Store) -> None
     await wait(store, parent, child.run_id, stranger.run_id, is_due=True)
     await fail(store, child)
     await fail(store, stranger)
-    assert await is_skipped(store, child.run_id)
-    assert not await is_skipped(store, stranger.run_id)
+    assert await is_refused(store, child.run_id)
+    assert not await is_refused(store, stranger.run_id)
 
 
 async def test_first_outcome_abandons_the_other_children(store: Store) -> None:
@@ -95,18 +96,19 @@ async def test_first_outcome_abandons_the_other_children(store: Store) -> None:
     loser = await taken(store, parent=parent.run_id)
     await wait(store, parent, winner.id, loser.run_id)
     await fail(store, loser)
-    assert await is_skipped(store, loser.run_id)
+    assert await is_refused(store, loser.run_id)
     assert not (await read_row(store, winner.id)).abandoned_on
 
 
-async def test_child_is_not_skipped_before_a_wait_has_ended(store: Store) -> None:
+async def test_child_is_not_refused_before_a_wait_has_ended_or_the_parent_is_canceled(store: Store) -> None:
     parent = await taken(store)
     awaited = await taken(store, parent=parent.run_id)
     await wait(store, parent, awaited.run_id)
     await fail(store, awaited)
+    assert not await is_refused(store, awaited.run_id)
+    assert not await is_refused(store, await dead_child(store, parent))
     await cancel_run(store, parent.run_id)
-    assert not await is_skipped(store, awaited.run_id)
-    assert not await is_skipped(store, await dead_child(store, parent))
+    assert await is_refused(store, await dead_child(store, parent))
 
 
 @pytest.mark.parametrize("force", [False, True])
@@ -119,9 +121,9 @@ async def test_cancellation_of_a_wait_abandons_its_child(store: Store, force: bo
     else:
         await store.journal.save([(parent.fence, WAIT._replace(state="canceled", seq=1))])
     await write_row(store, child.run_id, state=RunState.CANCELED.value)
-    assert not await is_skipped(store, child.run_id)
+    assert not await is_refused(store, child.run_id)
     await write_row(store, child.run_id, state=RunState.DEAD_LETTERED.value)
-    assert await is_skipped(store, child.run_id)
+    assert await is_refused(store, child.run_id)
 
 
 async def test_earlier_link_of_a_chain_can_make_the_parent_fail(store: Store) -> None:
@@ -130,7 +132,7 @@ async def test_earlier_link_of_a_chain_can_make_the_parent_fail(store: Store) ->
     [last] = await accepted(store, after(first.id, parent=parent.run_id))
     await store.dependencies.sweep()
     await fail_because_of(store, parent, last)
-    assert not await is_skipped(store, first.id)
+    assert not await is_refused(store, first.id)
 
 
 async def test_wait_for_a_chain_abandons_its_earlier_links(store: Store) -> None:
@@ -138,27 +140,27 @@ async def test_wait_for_a_chain_abandons_its_earlier_links(store: Store) -> None
     first = await dead_child(store, parent)
     [last] = await accepted(store, after(first, parent=parent.run_id))
     await wait(store, parent, last, is_due=True)
-    assert await is_skipped(store, first)
+    assert await is_refused(store, first)
 
 
-async def test_child_that_made_its_parent_fail_is_skipped_only_once_the_parent_is_deleted(store: Store) -> None:
+async def test_child_that_made_its_parent_fail_is_refused_only_once_the_parent_is_deleted(store: Store) -> None:
     parent = await taken(store)
     child = await dead_child(store, parent)
     await fail_because_of(store, parent, child)
-    assert not await is_skipped(store, child)
+    assert not await is_refused(store, child)
     await write_row(store, child, state=RunState.DEAD_LETTERED.value)
     await store.runs.delete(parent.run_id)
-    assert await is_skipped(store, child)
+    assert await is_refused(store, child)
 
 
-async def test_child_is_skipped_with_its_parent(store: Store) -> None:
+async def test_child_is_refused_with_its_parent(store: Store) -> None:
     grandparent = await taken(store)
     parent = await taken(store, parent=grandparent.run_id)
     child = await dead_child(store, parent)
     await fail_because_of(store, parent, child)
     await wait(store, grandparent, parent.run_id)
-    assert await is_skipped(store, child)
-    error, included = await store.runs.reopen_many([parent.run_id], None, None, children=[child], skip_abandoned=True)
+    assert await is_refused(store, child)
+    error, included = await store.runs.reopen_many([parent.run_id], None, None, children=[child])
     assert grandparent.run_id in str(error)
     assert included is None
 
@@ -167,7 +169,7 @@ async def test_replay_of_an_abandoned_child_is_abandoned_too(store: Store) -> No
     parent = await taken(store)
     child = await dead_child(store, parent)
     await wait(store, parent, child)
-    assert await is_skipped(store, await replay_and_fail(store, child))
+    assert await is_refused(store, await replay_and_fail(store, child, replay_force=True))
 
 
 async def test_failed_replay_stands_in_for_the_child_that_made_its_parent_fail(store: Store) -> None:
@@ -175,8 +177,8 @@ async def test_failed_replay_stands_in_for_the_child_that_made_its_parent_fail(s
     child = await dead_child(store, parent)
     await fail_because_of(store, parent, child)
     successor = await replay_and_fail(store, child)
-    assert await store.runs.list_failed_children([parent.run_id]) == {successor: parent.run_id}
-    assert not await is_skipped(store, successor)
+    assert await store.runs.list_included_children([parent.run_id]) == {successor: parent.run_id}
+    assert not await is_refused(store, successor)
 
 
 async def test_retry_includes_dead_lettered_children_at_any_depth(store: Store) -> None:
@@ -186,9 +188,9 @@ async def test_retry_includes_dead_lettered_children_at_any_depth(store: Store) 
     await dead_child(store, parent)
     await fail_because_of(store, parent, child)
     await fail_because_of(store, root, parent.run_id)
-    children = await store.runs.list_failed_children([root.run_id])
+    children = await store.runs.list_included_children([root.run_id])
     assert list(children.items()) == [(parent.run_id, root.run_id), (child, parent.run_id)]
-    results = await store.runs.reopen_many([root.run_id], None, None, children=list(children), skip_abandoned=True)
+    results = await store.runs.reopen_many([root.run_id], None, None, children=list(children))
     assert [run.state for run in results if isinstance(run, Run)] == [RunState.QUEUED] * 3
 
 
@@ -197,7 +199,7 @@ async def test_retry_includes_no_canceled_child_and_no_other_run(store: Store, s
     parent = await taken(store)
     awaited = await brought_to(store, state, parent=parent.run_id if is_child else None)
     await fail_because_of(store, parent, awaited.id)
-    assert await store.runs.list_failed_children([parent.run_id]) == {}
+    assert await store.runs.list_included_children([parent.run_id]) == {}
     [error] = await store.runs.reopen_many([parent.run_id], None, None)
     assert "would only repeat" in str(error)
 
@@ -239,12 +241,12 @@ async def test_locked_child_postpones_only_the_cancellation_of_its_own_wait(stor
     assert await store.journal.save(items[:1]) == [True]
 
 
-async def test_wait_and_concurrent_bulk_retry_never_both_proceed(stores: Stores, any_url: str) -> None:
+async def test_wait_and_concurrent_retry_never_both_proceed(stores: Stores, any_url: str) -> None:
     store = await stores.opened(any_url)
     peer = await stores.opened(any_url)
     for _ in range(25):
         parent = await taken(store)
         child = await dead_child(store, parent)
-        result, was_skipped = await asyncio.gather(try_wait(store, parent, child), is_skipped(peer, child))
+        result, was_refused = await asyncio.gather(try_wait(store, parent, child), is_refused(peer, child))
         has_moved_on = isinstance(result, WaitResult) and result.entry.state == "failed"
-        assert has_moved_on == was_skipped
+        assert has_moved_on == was_refused

@@ -14,7 +14,7 @@ from actorjobs._store.lifecycle.replays import ReplayRefused
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from tests.store.conformance.features.uniqueness import unique
-from tests.store.conformance.support import accepted, brought_to, end, envelope, taken
+from tests.store.conformance.support import accepted, brought_to, cancel_run, end, envelope, taken
 from tests.store.databases import Stores
 from tests.store.support import (
     define,
@@ -87,12 +87,12 @@ async def test_dispatch_from_an_unrecorded_step_forbids_a_new_run(store: Store) 
     await assert_must_resume(store, failed.id)
 
 
-async def test_unfinished_run_with_a_completed_operation_refuses_a_replay(store: Store) -> None:
+async def test_run_with_a_completed_operation_is_replayed_only_after_its_success(store: Store) -> None:
     claim = await taken(store)
     await record_step(store, claim)
     assert isinstance(await try_replay(store, claim.run_id), ReplayRefused)
     await end(store, claim, Outcome.SUCCEEDED)
-    await replay(store, claim.run_id)
+    await replay(store, claim.run_id, replay_again=True)
 
 
 async def test_failure_callback_and_its_replay_are_no_progress(store: Store) -> None:
@@ -100,8 +100,8 @@ async def test_failure_callback_and_its_replay_are_no_progress(store: Store) -> 
     await record_step(store, claim, state="failed")
     await end(store, claim, Outcome.FAILED, permanent=True)
     key = build_callback_key(claim.run_id, 1)
-    [callback] = await accepted(store, envelope(parent=claim.run_id, idempotency_key=key))
-    await replay(store, callback)
+    callback = await brought_to(store, RunState.DEAD_LETTERED, parent=claim.run_id, idempotency_key=key)
+    await replay(store, callback.id)
     await replay(store, claim.run_id)
 
 
@@ -132,20 +132,28 @@ async def test_dispatch_after_an_expired_success_gets_a_key_that_successors_inhe
     [fifth] = await accepted(store, envelope(**EXPIRING))
 
     keys = [await read_key(store, run_id) for run_id in (first.id, second.id, third.id, fourth.id, fifth)]
-    assert keys[1] == keys[2] == keys[3] == await read_key(store, await replay(store, fourth.id))
+    assert keys[1] == keys[2] == keys[3]
     assert len(set(keys)) == 3
     assert count_warnings(caplog) == 0
 
 
-@pytest.mark.parametrize("state", [RunState.DEAD_LETTERED, RunState.RUNNING])
-async def test_expired_key_stays_without_a_success(
-    store: Store, clock: VirtualClock, caplog: pytest.LogCaptureFixture, state: RunState
+@pytest.mark.parametrize("is_same_payload", [True, False])
+async def test_expired_key_of_a_failure_stays_only_for_the_same_payload(
+    store: Store, clock: VirtualClock, caplog: pytest.LogCaptureFixture, is_same_payload: bool
 ) -> None:
-    first = await brought_to(store, state, **EXPIRING)
+    first = await brought_to(store, RunState.DEAD_LETTERED, **EXPIRING)
     await clock.advance(60)
-    [second] = await accepted(store, envelope(payload=OTHER, **EXPIRING))
-    assert await read_key(store, second) == await read_key(store, first.id)
-    assert count_warnings(caplog) == 1
+    [second] = await accepted(store, envelope(payload=first.payload if is_same_payload else OTHER, **EXPIRING))
+    assert (await read_key(store, second) == await read_key(store, first.id)) == is_same_payload
+    assert count_warnings(caplog) == 0
+
+
+async def test_key_of_an_unfinished_run_does_not_expire(store: Store, clock: VirtualClock) -> None:
+    first = await brought_to(store, RunState.RUNNING, **EXPIRING)
+    await clock.advance(60)
+    same, other = await store.dispatches.insert([envelope(**EXPIRING), envelope(payload=OTHER, **EXPIRING)])
+    assert same == Accepted(run_id=first.id, existing=True)
+    assert "does not expire while its run is unfinished" in str(other)
 
 
 async def test_expired_key_is_still_renewed_after_a_dispatch_that_joined_a_duplicate(
@@ -170,40 +178,48 @@ async def test_only_a_different_payload_after_a_failure_logs_a_warning(
     assert await read_key(store, third) == await read_key(store, first.id)
 
 
-async def test_edited_replays_of_a_success_share_one_new_key(store: Store, caplog: pytest.LogCaptureFixture) -> None:
-    first = await brought_to(store, RunState.SUCCEEDED)
-    assert await read_key(store, await replay(store, first.id)) == first.id
-    keys = {await read_key(store, await replay(store, first.id, payload=OTHER)) for _ in range(2)}
+@pytest.mark.parametrize("changes", [{}, {"payload": OTHER}])
+async def test_success_is_replayed_once_and_only_as_new_work(
+    store: Store, caplog: pytest.LogCaptureFixture, changes: dict[str, Any]
+) -> None:
+    first = await end_with_journal(store, Outcome.SUCCEEDED)
+    assert "again=True" in str(await try_replay(store, first.run_id, **changes))
+    second = await replay(store, first.run_id, replay_again=True, **changes)
+    await write_row(store, second, state=RunState.SUCCEEDED.value)
+    assert f"replayed as run {second}" in str(await try_replay(store, first.run_id, replay_again=True, **changes))
+    third = await replay(store, second, replay_again=True)
+    assert len({await read_key(store, run_id) for run_id in (first.run_id, second, third)}) == 3
     assert count_warnings(caplog) == 0
-    keys.add(await read_key(store, await replay(store, first.id, payload={"n": 3})))
-    assert count_warnings(caplog) == 1
-    assert len(keys) == 1
-    assert first.id not in keys
 
 
-async def test_edit_and_expiry_are_different_work(store: Store, clock: VirtualClock) -> None:
+async def test_replay_of_a_failed_repeat_inherits_its_key(store: Store) -> None:
+    first = await brought_to(store, RunState.SUCCEEDED)
+    repeat = await replay(store, first.id, replay_again=True)
+    await cancel_run(store, repeat)
+    assert await read_key(store, await replay(store, repeat)) == await read_key(store, repeat)
+
+
+async def test_repeat_and_expiry_are_different_work(store: Store, clock: VirtualClock) -> None:
     first = await brought_to(store, RunState.SUCCEEDED, **EXPIRING)
     await clock.advance(60)
-    edited = await replay(store, first.id, payload=OTHER)
+    repeat = await replay(store, first.id, replay_again=True)
     [second] = await accepted(store, envelope(**EXPIRING))
-    assert await read_key(store, edited) != await read_key(store, second)
+    assert await read_key(store, repeat) != await read_key(store, second)
 
 
-async def test_spelling_out_a_default_is_no_edit(stores: Stores, every_url: str) -> None:
+async def test_spelling_out_a_default_is_no_edit(
+    stores: Stores, every_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
     store = await stores.opened(every_url, cipher=knowing(define()))
-    first = await brought_to(store, RunState.SUCCEEDED)
-    assert await read_key(store, await replay(store, first.id, payload={"n": 1, "units": 1})) == first.id
+    first = await brought_to(store, RunState.DEAD_LETTERED)
+    await replay(store, first.id, payload={"n": 1, "units": 1})
+    assert count_warnings(caplog) == 0
 
 
-async def test_edited_replay_of_a_durable_success_keeps_the_key(store: Store, caplog: pytest.LogCaptureFixture) -> None:
-    first = await end_with_journal(store, Outcome.SUCCEEDED)
-    assert await read_key(store, await replay(store, first.run_id, payload=OTHER)) == first.run_id
-    assert count_warnings(caplog) == 1
-
-
-async def test_edit_of_a_failure_keeps_the_key_even_after_its_correction_has_succeeded(store: Store) -> None:
+async def test_failure_is_edited_once_and_keeps_the_key(store: Store, caplog: pytest.LogCaptureFixture) -> None:
     failed = await brought_to(store, RunState.DEAD_LETTERED)
     corrected = await replay(store, failed.id, payload=OTHER)
+    assert (await read_key(store, corrected), count_warnings(caplog)) == (failed.id, 1)
     await write_row(store, corrected, state=RunState.SUCCEEDED.value)
-    again = await replay(store, failed.id, payload={"n": 3})
-    assert await read_key(store, corrected) == await read_key(store, again) == failed.id
+    error = await try_replay(store, failed.id, payload={"n": 3}, replay_force=True)
+    assert f"run {corrected} has superseded it" in str(error)

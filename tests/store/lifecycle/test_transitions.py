@@ -6,9 +6,10 @@ import pytest
 
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.run import Outcome, RunState
+from actorjobs._store.lifecycle.retries import RetryScope
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
-from actorjobs.errors import DuplicateRun
+from actorjobs.errors import DuplicateRun, RunStateConflict
 from tests.store.conformance.features.dependencies import after
 from tests.store.conformance.features.uniqueness import PAYLOAD, dispatch_duplicate, unique
 from tests.store.conformance.support import accepted, brought_to, cancel_run, end, envelope, later, taken
@@ -49,13 +50,17 @@ async def test_cancel_request_can_be_upgraded_to_a_forced_request_once(store: St
     assert (await read_row(store, running.run_id)).cancel_forced_at == clock.now()
 
 
-async def test_only_force_dismisses_a_dead_letter_and_only_if_it_has_compensated(store: Store) -> None:
+@pytest.mark.parametrize("force", [False, True])
+async def test_canceled_dead_letter_is_resumed_only_to_compensate(store: Store, force: bool) -> None:
     compensated = await fail_with_compensation(store)
     plain = await end_with_journal(store, Outcome.FAILED)
-    run_ids = [compensated.run_id, plain.run_id]
-    assert await store.runs.cancel_many(run_ids, None, None) == {}
-    assert list(await store.runs.cancel_many(run_ids, None, None, force=True)) == [compensated.run_id]
-    assert [run.state for run in await store.runs.get_each(run_ids)] == [RunState.CANCELED, RunState.DEAD_LETTERED]
+    compensating = await fail_with_compensation(store, "pending")
+    run_ids = [compensated.run_id, plain.run_id, compensating.run_id]
+    assert (await store.runs.cancel_many(run_ids, None, None, force=force)).keys() == set(run_ids)
+    *finished, resumed = await store.runs.get_each(run_ids)
+    assert [run.state for run in finished] == [RunState.CANCELED] * 2
+    assert resumed.state is (RunState.CANCELED if force else RunState.QUEUED)
+    assert force or resumed.cancel_requested_at is not None
 
 
 # Reopening
@@ -74,14 +79,16 @@ async def test_reopened_run_waits_for_its_due_time_unless_it_has_a_journal(store
         assert await read_last_event(store, run_id) == ("reopened", state, {"reason": "fixed", "by": "ann"})
 
 
-async def test_run_can_be_reopened_once_its_successor_is_deleted(store: Store) -> None:
+async def test_superseded_run_is_reopened_only_by_force_once_its_successor_is_deleted(store: Store) -> None:
     failed = await brought_to(store, RunState.DEAD_LETTERED)
     [replay] = await accepted(store, await store.runs.envelope(failed.id))
-    [error] = await store.runs.reopen_many([failed.id], None, None)
+    [error] = await store.runs.reopen_many([failed.id], None, None, scope=RetryScope(force=True))
     assert isinstance(error, DuplicateRun)
     assert (error.run_id, (await store.runs.get(failed.id)).state) == (replay, RunState.DEAD_LETTERED)
     await store.runs.delete(replay)
-    assert (await store.runs.reopen(failed.id, None, None)).state is RunState.QUEUED
+    with pytest.raises(RunStateConflict, match="it had a successor"):
+        await store.runs.reopen(failed.id, None, None)
+    assert (await store.runs.reopen(failed.id, None, None, scope=RetryScope(force=True))).state is RunState.QUEUED
 
 
 async def test_run_that_is_blocked_again_needs_no_unique_key(store: Store) -> None:
@@ -102,7 +109,7 @@ async def test_run_resumes_without_its_key_only_to_finish_a_compensation(store: 
     assert (await store.runs.reopen(compensating.run_id, None, None)).state is RunState.QUEUED
     for claim in (compensated, interrupted):
         with pytest.raises(DuplicateRun):
-            await store.runs.reopen(claim.run_id, None, None, force=True)
+            await store.runs.reopen(claim.run_id, None, None, "charge", scope=RetryScope(force=True))
 
 
 async def test_reopened_run_takes_the_key_of_its_original_period(store: Store, clock: VirtualClock) -> None:
@@ -134,10 +141,10 @@ async def test_rescheduling_moves_the_expiry_and_clears_the_partition(store: Sto
 async def test_blocked_run_must_acquire_its_unique_key_to_be_rescheduled(store: Store, clock: VirtualClock) -> None:
     [dependency] = await accepted(store, envelope())
     first, second = await accepted(store, after(dependency, **UNIQUE), after(dependency, **UNIQUE))
-    await store.runs.reschedule(first, clock.now(), None)
+    await store.runs.reschedule(first, clock.now(), None, force=True)
     assert await dispatch_duplicate(store, unique()) == first
     with pytest.raises(DuplicateRun):
-        await store.runs.reschedule(second, clock.now(), None)
+        await store.runs.reschedule(second, clock.now(), None, force=True)
 
 
 async def test_run_that_lost_its_key_is_not_rescheduled_next_to_the_new_holder(
