@@ -114,12 +114,12 @@ async def test_new_name_is_a_new_job(make_runtime: MakeRuntime, clock: aj.Virtua
 
 
 async def test_limit_on_a_new_field_is_not_taken_for_a_rename(make_runtime: MakeRuntime) -> None:
-    other, old = (Release(name=name, limits=lambda by: aj.Concurrency(1, by=by)) for name in "ab")
+    other, old = (Release(name=name, limits=lambda by: aj.Concurrency(2, by=by)) for name in "ab")
     new = Release("field", name="b", limits=lambda by: aj.Concurrency(5, by=by))
     for release in (old, new, old):
         async with make_runtime(other.job, release.job).client() as runtime:
             run = await runtime.runs.get(await release.dispatch(runtime))
-            assert run.limits == (f"{release.field}=7",)
+            assert run.limits == (f"job@b/{release.field}=7",)
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from actorjobs._jobs.options.limits import MAX_RATE, MAX_VALUE_LENGTH
+from actorjobs._jobs.options.limits import MAX_NAME_LENGTH, MAX_RATE, MAX_VALUE_LENGTH
 from actorjobs._support.validation import normalize_name
 
 SEPARATOR: Final = "\x1f"
@@ -198,6 +198,21 @@ def collect_limit_keys(partition_keys: Iterable[str]) -> set[str]:
 def limit_key(name: str, value: object) -> str:
     """Build a limit key such as `tenant=acme`, hashing long or unprintable values."""
     return f"{name}={format_value(value)}"
+
+
+def own_name(kind: str, owner: str, selector: str) -> str:
+    """Name a limit that has no `key=`, as in `job@crm:sync/customer_id`. No `key=` contains `@`."""
+    name = f"{kind}@{owner}"
+    suffix = f"/{selector}" if selector else ""  # Erasure finds a key by its field, so never shorten that.
+    if len(name + suffix) > MAX_NAME_LENGTH:
+        suffix = digest_value(owner).replace("#", "@") + suffix
+    return name[: MAX_NAME_LENGTH - len(suffix)] + suffix
+
+
+def limit_subject(key: str) -> tuple[str, str]:
+    """Return the kind and name of what a key limits, such as `job` and `crm:sync`."""
+    kind, is_own, owner = limit_name(key).partition("@")
+    return kind, owner.partition("/")[0] if is_own else limit_value(key) or ""
 
 
 def limit_name(key: str) -> str:

@@ -70,7 +70,7 @@ async def test_dispatches_from_handler_share_its_trace(make_runtime: MakeRuntime
 async def test_limit_and_unique_keys_are_computed_per_payload(make_runtime: MakeRuntime) -> None:
     async with make_runtime(mail, once).client() as runtime:
         emails = await runtime.dispatch_many(mail.envelopes(ORDERS))
-        assert [(await run.run()).limits for run in emails] == [(f"customer=c{n % 2}",) for n in range(4)]
+        assert [(await run.run()).limits for run in emails] == [(f"job@test:mail/customer=c{n % 2}",) for n in range(4)]
         runs = await runtime.dispatch_many(once.envelopes([ORDERS[0], ORDERS[1], ORDERS[0]]))
         assert [run.existing for run in runs] == [False, False, True]
 

@@ -47,12 +47,12 @@ def region(payload: Any) -> str:
     ("limit", "expected"),
     [
         (aj.Concurrency(1, key="crm"), "crm"),
-        (aj.Concurrency(1, by="customer"), "customer=dear"),
+        (aj.Concurrency(1, by="customer"), "job@of:job/customer=dear"),
         (aj.Concurrency(1, by="customer", key="mine"), "mine=dear"),
-        (aj.Concurrency(1, by="tenant"), "tenant=acme"),
-        (aj.Concurrency(1, by=region), "region=de"),
-        (aj.Concurrency(1, by=("tenant", "customer")), "tenant/customer=acme/dear"),
-        (aj.Concurrency(1), "job=of:job"),
+        (aj.Concurrency(1, by="tenant"), "job@of:job/tenant=acme"),
+        (aj.Concurrency(1, by=region), "job@of:job/region=de"),
+        (aj.Concurrency(1, by=("tenant", "customer")), "job@of:job/tenant/customer=acme/dear"),
+        (aj.Concurrency(1), "job@of:job"),
     ],
 )
 def test_limit_key_is_derived_from_by_and_key(limit: Limit, expected: str) -> None:
@@ -66,8 +66,8 @@ def test_none_is_unlimited_and_unusual_values_are_digested() -> None:
     assert partitions.rule(*keys(partitions, {"customer": "base64=="})) == Rule(concurrency=1)
     for value in ("x" * 41, "a\x1fb", "", "line\nline"):
         [key] = keys(partitions, {"customer": value})
-        assert key.startswith("customer=#")
-        assert key == limit_key("customer", value)
+        assert key.startswith("job@of:job/customer=#")
+        assert key == limit_key("job@of:job/customer", value)
         assert partitions.rule(key) == Rule(concurrency=1)
 
 
@@ -140,7 +140,7 @@ def test_rejects_conflicting_limits_for_one_key() -> None:
 
 
 def test_overrides_replace_declared_limits() -> None:
-    partitions = make_partitions(aj.Concurrency(2, by="customer"), aj.Rate(5, key="api"))
+    partitions = make_partitions(aj.Concurrency(2, by="customer", key="customer"), aj.Rate(5, key="api"))
     partitions.settings = {
         "customer": Rule(concurrency=4),
         "customer=1": Rule(concurrency=0),

@@ -35,7 +35,9 @@ async def delete_keys(store: Store) -> None:
         await connection.execute(delete(limit_keys))
 
 
-@pytest.mark.parametrize("limit", [aj.Concurrency(1, by="customer_id"), aj.Ordered(by="customer_id")], ids=type)
+@pytest.mark.parametrize(
+    "limit", [aj.Concurrency(1, by="customer_id", key="customer_id"), aj.Ordered(by="customer_id")], ids=type
+)
 async def test_claim_on_mysql_changes_the_keys_that_it_uses(mariadb_url: str, limit: Any) -> None:
     async with opening(mariadb_url) as open_store:
         store = await set_limits(await open_store("default", VirtualClock()), limit)
@@ -108,5 +110,7 @@ async def test_breaker_counts_failure_after_its_row_is_deleted(store: Store) -> 
 
 async def test_usage_of_more_keys_than_a_statement_has_parameters(postgres_url: str) -> None:
     async with opening(postgres_url) as open_store:
-        store = await set_limits(await open_store("default", VirtualClock()), aj.Concurrency(1, by="customer_id"))
+        store = await set_limits(
+            await open_store("default", VirtualClock()), aj.Concurrency(1, by="customer_id", key="customer_id")
+        )
         assert len(await store.limits.usage([f"customer_id={number}" for number in range(2**15)], limit=5)) == 5

@@ -61,7 +61,7 @@ async def test_corrupt_override_limits_nothing_and_says_why(store: Store, text: 
 
 
 async def test_usage_lists_the_busiest_keys_first(store: Store, foreign: Store) -> None:
-    limit = aj.Concurrency(2, by="customer")
+    limit = aj.Concurrency(2, by="customer", key="customer")
     await start_worker(store, limit)
     use_limits(foreign, limit)
     await accepted(foreign, for_customer("a"))
@@ -88,7 +88,9 @@ async def test_usage_combines_the_limits_of_live_workers_with_overrides(
 ) -> None:
     for owner, limit in (("z-old", 1), ("new", 2), ("dead", 3), ("foreign", 4)):
         await clock.advance(1)
-        await start_worker(foreign if owner == "foreign" else peer, aj.Concurrency(limit, by="customer"), owner=owner)
+        await start_worker(
+            foreign if owner == "foreign" else peer, aj.Concurrency(limit, by="customer", key="customer"), owner=owner
+        )
     await store.workers.declare_dead(await store.workers.list(["dead"]))
     use_limits(store, aj.Concurrency(5, key="local"))
     await store.limits.set("customer", lambda _: Rule(rate=(1, 1.0)), "all customers")
@@ -102,7 +104,7 @@ async def test_usage_combines_the_limits_of_live_workers_with_overrides(
 
 
 async def test_usage_of_a_budget_counts_units_and_waits_for_the_next_cost(store: Store, clock: VirtualClock) -> None:
-    await start_worker(store, aj.Rate(10, per=10, cost="units", by="customer"))
+    await start_worker(store, aj.Rate(10, per=10, cost="units", by="customer", key="customer"))
     assert [(usage.key, usage.used_units) for usage in await store.limits.usage()] == [("customer", None)]
     _, second, _, _ = await accepted(store, *(for_customer("a", units) for units in (6, 5, 2, 2)))
     await claim_all(store)
@@ -127,7 +129,7 @@ async def test_demand_counts_the_runs_that_a_budget_affords_in_order(
     store: Store, foreign: Store, clock: VirtualClock
 ) -> None:
     for client in (store, foreign):
-        use_limits(client, aj.Rate(10, cost="units", by="customer"))
+        use_limits(client, aj.Rate(10, cost="units", by="customer", key="customer"))
     await accepted(foreign, for_customer("a"))
     for customer, costs in (("a", (2, 3, 3, 3, 0)), ("b", (10, 0, 0))):
         for units in costs:
@@ -142,7 +144,7 @@ async def test_demand_counts_the_runs_that_a_budget_affords_in_order(
 
 
 async def test_demand_counts_one_unit_for_a_run_without_a_cost(store: Store) -> None:
-    use_limits(store, aj.Rate(10, by="customer"))
+    use_limits(store, aj.Rate(10, by="customer", key="customer"))
     await accepted(store, for_customer("a", 5), for_customer("a", 5))
     limiters = {"customer=a": Limiter(rule=Rule(rate=(10, 1.0), is_weighted=True))}
     demands = await store._database.read(lambda connection: measure_demand(connection, "default", limiters))

@@ -10,7 +10,7 @@ from operator import methodcaller
 from typing import Any
 
 from actorjobs._codec.redaction import is_secret_name
-from actorjobs._jobs.options.limits import Limit, Rate, field_names
+from actorjobs._jobs.options.limits import Limit, Rate, field_names, selector_name
 from actorjobs._jobs.options.spec import JobOptions
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.payloads import digest_defaults
@@ -115,7 +115,9 @@ def task_limit(limit: Limit, function: Function, takes_context: bool) -> Limit:
     adapted = copy(limit)
     if limit.by not in (None, "tenant", ("tenant",)):
         get_key = limit.by if callable(limit.by) else partial(_build_limit_key, field_names(limit.by))
-        set_fields(adapted, by=adapt(get_key))
+        get_key = adapt(get_key)
+        get_key.__name__ = selector_name(limit.by)
+        set_fields(adapted, by=get_key)
     if isinstance(limit, Rate) and isinstance(limit.cost, str):
         get_cost = adapt(methodcaller("get", limit.cost))
         get_cost.__name__ = limit.cost
