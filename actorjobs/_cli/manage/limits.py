@@ -9,7 +9,8 @@ from typing import Annotated, Any
 import typer
 
 from actorjobs._cli.connection import JsonOption, with_client, with_creating_client
-from actorjobs._cli.output import print_line, print_list
+from actorjobs._cli.fitted_table import Column, print_fitted_table
+from actorjobs._cli.output import print_json, print_line
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._store.reports import LimitUsage
 from actorjobs.errors import InvalidOption
@@ -18,10 +19,21 @@ app = typer.Typer(no_args_is_help=True)
 
 _RATE = re.compile(r"(\d+)/(?:(\d+(?:\.\d+)?)|([smhd]))")
 _UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+_COLUMNS = (
+    Column("key"),  # Operators copy it into other commands, so it is never truncated.
+    Column("limit", min_width=24),
+    Column("running", rank=2),
+    Column("waiting", rank=1),
+    Column("next start", rank=3),
+    Column("overridden", rank=4),
+    Column("reason", min_width=12, rank=5),
+)
 
 Key = Annotated[
     str,
-    typer.Argument(metavar="KEY", help="A key from `limits list`, a limit name for all of its keys, or tenant=NAME."),
+    typer.Argument(
+        metavar="KEY", help="A key or name from `limits list`, or a cap: job=NAME, queue=NAME, or tenant=NAME."
+    ),
 ]
 Concurrency = Annotated[int | None, typer.Option(min=0, help="The maximum number of concurrent runs. 0 pauses them.")]
 Rate = Annotated[str | None, typer.Option(metavar="N/PERIOD", help="The maximum start rate: 10/s, 600/m, or 10/2.5.")]
@@ -52,7 +64,10 @@ async def set_limit(
     reason: Reason = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Override a limit in all processes until the override is cleared."""
+    """Override a limit in all processes until the override is cleared.
+
+    A cap applies in addition to the declared limits, and never raises one.
+    """
     rule = parse_limit(concurrency, rate, "To restore the declared limit, use `actorjobs limits clear`.")
     print_limits([await runtime.limits.set(key, **rule, reason=reason)], as_json)
 
@@ -97,15 +112,20 @@ def parse_limit(concurrency: int | None, rate: str | None, advice: str) -> dict[
 
 
 def print_limits(limits: Sequence[LimitUsage], as_json: bool) -> None:
-    columns = ("key", "limit", "running", "waiting", "next start", "overridden", "reason")
-    print_list(limits, columns, _format_row, as_json)
+    if as_json:
+        print_json(list(limits))
+    elif limits:
+        print_fitted_table(_COLUMNS, [_format_row(limit) for limit in limits])
+    else:
+        print_line("No limits found.")
 
 
-def _format_row(limit: LimitUsage) -> Sequence[object]:
+def _format_row(limit: LimitUsage) -> dict[str, object]:
     is_set = "yes" if limit.is_set else ""
     rule = limit.rule if limit.used_units is None else f"{limit.rule} ({limit.used_units:,} used)"
     waiting = limit.waiting if limit.waiting_units is None else f"{limit.waiting:,} ({limit.waiting_units:,} units)"
-    return limit.key, rule, limit.running, waiting, _format_next_start(limit), is_set, limit.reason
+    values = limit.key, rule, limit.running, waiting, _format_next_start(limit), is_set, limit.reason
+    return {column.name: value for column, value in zip(_COLUMNS, values, strict=True)}
 
 
 def _format_next_start(limit: LimitUsage) -> object:

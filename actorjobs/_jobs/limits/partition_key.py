@@ -3,12 +3,15 @@
 The due runs of a queue that have the same priority, fairness key, and limit keys form a
 FIFO partition. A run stores all of these in one indexed column, so that a claim can
 skip a blocked partition with one index seek. For example,
-`5=acme|crm-api|customer_id=42` has these parts (`|` stands for `SEPARATOR`):
+`5=acme|crm-api|customer=42` has these parts (`|` stands for `SEPARATOR`):
 
 - `5` encodes priority 4. It is stored as `9 - priority`, so higher priorities sort
   first.
 - `acme` is the fairness key.
-- `crm-api` and `customer_id=42` are the limit keys.
+- `crm-api` and `customer=42` are the limit keys.
+
+A limit without `key=` is named after its owner, as in `job@crm:sync/account=7`. If the
+previous limit key has a value and the same owner, only `/account=7` is stored.
 
 The runs of a partition can have different costs, which are in the `costs` column. The
 partition key only marks the limit keys that have one.
@@ -28,8 +31,9 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from actorjobs._jobs.options.limits import MAX_NAME_LENGTH, MAX_RATE, MAX_VALUE_LENGTH
+from actorjobs._jobs.options.limits import CAP_NAMES, MAX_RATE, MAX_VALUE_LENGTH
 from actorjobs._support.validation import normalize_name
+from actorjobs.errors import InvalidOption
 
 SEPARATOR: Final = "\x1f"
 HOLDS: Final = "\x02!"
@@ -51,6 +55,9 @@ statement contains that.
 END_OF_PARKED: Final = PARKED + _END
 _MAX_LENGTH: Final = 500 - len(PARKED)
 """The width of the `partition_key` column, less the room to park the run."""
+_CAPS_LENGTH: Final = sum(len(f"{SEPARATOR}{name}=") + MAX_VALUE_LENGTH for name in CAP_NAMES)
+"""The most room that the operators' caps can take."""
+_DIGEST_LENGTH: Final = 17
 
 UNKNOWN: Final = "?"
 """The value of a limit key whose `by=` function failed in a worker.
@@ -97,6 +104,8 @@ class PartitionKey(NamedTuple):
                 weighted.append((limit_keys[-1], part.removeprefix(_COST)))
             elif part.startswith(_CHUNK):
                 chunk_key = part.removeprefix(_CHUNK)
+            elif part.startswith("/") and limit_keys:
+                limit_keys.append(_read_owner(limit_keys[-1]) + part)
             else:
                 limit_keys.append(part)
         return PartitionKey(
@@ -111,23 +120,47 @@ class PartitionKey(NamedTuple):
         )
 
     def format(self) -> str:
-        """Return the stored form, with digests for values if it would not fit the column."""
-        parts = self._list_parts()
-        if len(SEPARATOR.join(parts)) > _MAX_LENGTH:
-            for index, part in enumerate(parts[1:], 1):
-                # The order key must be the same in every partition that has it.
-                if limit_value(part) is not None and part != self.ordered_by:
-                    parts[index] = limit_key(limit_name(part), digest_value(part))
-        prefix = PARKED if self.is_parked else ""
-        return prefix + SEPARATOR.join(parts)
+        """Return the stored form, with digests for long values if it would not fit the column.
+
+        Raises:
+            InvalidOption: The form is too long even with digests.
+        """
+        text = SEPARATOR.join(self._list_parts())
+        # Always leave room for every cap. Otherwise, setting one would change the other keys.
+        caps = sum(len(SEPARATOR + key) for key in self.limit_keys if limit_name(key) in CAP_NAMES)
+        if len(text) - caps > _MAX_LENGTH - _CAPS_LENGTH:
+            text = SEPARATOR.join(self._shorten()._list_parts())
+        if len(text) > _MAX_LENGTH:
+            names = ", ".join(name for name in map(limit_name, self.limit_keys) if name not in CAP_NAMES)
+            raise InvalidOption(
+                f"The names of a run's limits are too long to store together: {names}. "
+                "Give some of the limits a shorter key=, or remove one."
+            )
+        return PARKED + text if self.is_parked else text
+
+    def _shorten(self) -> PartitionKey:
+        def shorten(key: str) -> str:
+            name, _, value = key.partition("=")
+            # A cap or an order must have the same key in every partition.
+            if len(value) <= _DIGEST_LENGTH or name in CAP_NAMES or key == self.ordered_by:
+                return key
+            return limit_key(name, digest_value(value))
+
+        return self._replace(
+            limit_keys=tuple(map(shorten, self.limit_keys)),
+            weighted=tuple((shorten(key), digest) for key, digest in self.weighted),
+        )
 
     def _list_parts(self) -> list[str]:
         head = str(9 - self.priority)
         if self.fairness_key is not None:
             head += f"={self.fairness_key}"
         parts = [head]
+        previous_owner = ""
         for key in self.limit_keys:
-            parts.append(key)
+            owner = _read_owner(key)
+            parts.append(key.removeprefix(owner) if owner == previous_owner else key)
+            previous_owner = owner
             if key == self.ordered_by:
                 parts.append(HOLDS if self.holds_order else _ORDERED)
             parts += [_COST + digest for weighted_key, digest in self.weighted if weighted_key == key]
@@ -160,9 +193,11 @@ class PartitionKey(NamedTuple):
 
     def end_of(self, key: str) -> str:
         """Return a bound past the partitions that equal this one up to a limit key."""
-        parts = self._list_parts()
-        prefix = SEPARATOR.join(parts[: parts.index(key, 1) + 1])
-        return prefix + chr(ord(SEPARATOR) + 1)
+        count = self.limit_keys.index(key) + 1
+        parts = self._replace(limit_keys=self.limit_keys[:count])._list_parts()
+        while parts[-1].startswith((_ORDERED, _COST, _CHUNK)):
+            parts.pop()
+        return SEPARATOR.join(parts) + chr(ord(SEPARATOR) + 1)
 
     @staticmethod
     def end_of_priority(priority: int) -> str:
@@ -200,19 +235,30 @@ def limit_key(name: str, value: object) -> str:
     return f"{name}={format_value(value)}"
 
 
-def own_name(kind: str, owner: str, selector: str) -> str:
-    """Name a limit that has no `key=`, as in `job@crm:sync/customer_id`. No `key=` contains `@`."""
-    name = f"{kind}@{owner}"
-    suffix = f"/{selector}" if selector else ""  # Erasure finds a key by its field, so never shorten that.
-    if len(name + suffix) > MAX_NAME_LENGTH:
-        suffix = digest_value(owner).replace("#", "@") + suffix
-    return name[: MAX_NAME_LENGTH - len(suffix)] + suffix
+def name_own_limit(kind: str, owner: str, selector: str) -> str:
+    """Name a limit that has no `key=`, as in `job@crm:sync/customer_id`.
+
+    No `key=` contains `@`. The selector stays whole and last, because erasure finds a
+    limit key by its field.
+    """
+    if len(owner) > MAX_VALUE_LENGTH:  # The end of a dotted path is its most telling part.
+        digest = digest_value(owner).replace("#", "@")[:9]
+        owner = owner[len(digest) - MAX_VALUE_LENGTH :] + digest
+    return f"{kind}@{owner}/{selector}" if selector else f"{kind}@{owner}"
+
+
+def _read_owner(key: str) -> str:
+    """Return `job@crm:sync` for `job@crm:sync/customer_id=42`, or `""` for any other form of key."""
+    owner, has_selector, _ = limit_name(key).partition("/")
+    return owner if has_selector and "@" in owner else ""
 
 
 def limit_subject(key: str) -> tuple[str, str]:
     """Return the kind and name of what a key limits, such as `job` and `crm:sync`."""
     kind, is_own, owner = limit_name(key).partition("@")
-    return kind, owner.partition("/")[0] if is_own else limit_value(key) or ""
+    if is_own:
+        return kind, owner.partition("/")[0]
+    return kind, limit_value(key) or ""
 
 
 def limit_name(key: str) -> str:
@@ -249,7 +295,7 @@ def format_value(value: object) -> str:
 
 def digest_value(text: str) -> str:
     """Return the digest that replaces a long, unprintable, or secret value in a key."""
-    return "#" + sha256(text.encode()).hexdigest()[:16]
+    return "#" + sha256(text.encode()).hexdigest()[: _DIGEST_LENGTH - 1]
 
 
 def is_digest(value: str) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 
 import orjson
@@ -262,8 +262,28 @@ def compute_usage(
     usages: list[LimitUsage] = []
     for key, limiter in limiters.items():
         setting = settings.get(key) or settings.get(limit_name(key))
-        usages.append(_build_usage(key, limiter, waiting[key], demands.get(key), setting))
+        usage = _build_usage(key, limiter, waiting[key], demands.get(key), setting)
+        usages.append(replace(usage, notes=_describe_lower_limits(partitions, key, limiter.rule)))
     return usages
+
+
+def _describe_lower_limits(partitions: Partitions, key: str, cap: Rule) -> tuple[str, ...]:
+    """Name the declared limits of a job or queue that are lower than its cap."""
+    rules = {name: partitions.rule(name) for name in partitions.names_by_cap.get(key, ())}
+    return tuple(
+        f"A cap never raises a declared limit, so {name} ({rule}) still applies."
+        for name, rule in rules.items()
+        if rule is not None and _is_lower(rule, cap)
+    )
+
+
+def _is_lower(rule: Rule, cap: Rule) -> bool:
+    if rule.concurrency is not None and cap.concurrency is not None and rule.concurrency < cap.concurrency:
+        return True
+    if rule.rate is None or cap.rate is None:
+        return False
+    (count, period), (cap_count, cap_period) = rule.rate, cap.rate
+    return count < cap_count or count / period < cap_count / cap_period
 
 
 def _build_usage(
@@ -294,7 +314,9 @@ def _merge_limits(connection: Connection, context: StoreContext, settings: Seque
     """Merge this process's limits, the active workers' limits and the overrides."""
     merged = Partitions({}, {})
     merged.declared |= context.partitions.declared
+    merged.names_by_cap |= context.partitions.names_by_cap
     for metadata in load_active_metadata(connection, context.namespace):
+        merged.names_by_cap |= metadata.limit_names
         for key, rule in metadata.limits.items():
             with suppress(InvalidOption):  # The rule is corrupt or comes from a newer version.
                 merged.declared[key] = rule_from_json(rule)

@@ -130,7 +130,7 @@ class QueueSettings(Body):
 class LimitSettings(Body):
     """An override for the limit of a key."""
 
-    key: str = Field(description="A limit key, such as `crm-api`, `customer_id=42`, `customer_id` or `tenant=acme`.")
+    key: str = Field(description="A listed key, such as `job@crm:sync/customer_id=42`, or a cap like `tenant=acme`.")
     concurrency: int | None = Field(None, ge=0, description="The maximum number of concurrent runs. 0 pauses the key.")
     rate: int | None = Field(None, ge=1, description="The maximum number of runs that start in `per` seconds.")
     per: float | None = Field(

@@ -10,7 +10,7 @@ from operator import methodcaller
 from typing import Any
 
 from actorjobs._codec.redaction import is_secret_name
-from actorjobs._jobs.options.limits import Limit, Rate, field_names, selector_name
+from actorjobs._jobs.options.limits import By, Limit, Rate, field_names, selector_name
 from actorjobs._jobs.options.spec import JobOptions
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.payloads import digest_defaults
@@ -18,6 +18,7 @@ from actorjobs._support.validation import set_fields
 from actorjobs.errors import InvalidOption, PayloadInvalid
 
 Function = Callable[..., Any]
+Selector = Callable[[Mapping[str, Any]], object]
 
 
 def check_names(function: Function, option: str, names: Iterable[str]) -> None:
@@ -101,27 +102,28 @@ def task_uniqueness(rule: Unique) -> Unique:
     return Unique.from_json({**rule.to_json(), "by": rule.by and [f"kwargs.{name}" for name in rule.by]})
 
 
-def task_limit(limit: Limit, function: Function, takes_context: bool) -> Limit:
-    """Adapt a limit's key and cost to a payload with `args` and `kwargs`."""
+def task_limits(limits: Iterable[Limit], function: Function, takes_context: bool) -> tuple[Limit, ...]:
+    """Adapt the selectors and costs of a task's limits to a payload with `args` and `kwargs`."""
     defaults = _find_defaults(function)
 
-    def adapt(select: Callable[[Mapping[str, Any]], object]) -> Callable[[Mapping[str, Any]], object]:
+    def adapt(select: Selector, name: str) -> Selector:
         def by(payload: Mapping[str, Any]) -> object:
             arguments = bind_arguments(function, takes_context, payload.get("args", ()), payload.get("kwargs", {}))
             return select(defaults | arguments)
 
+        by.__name__ = name
         return by
 
-    adapted = copy(limit)
-    if limit.by not in (None, "tenant", ("tenant",)):
-        get_key = limit.by if callable(limit.by) else partial(_build_limit_key, field_names(limit.by))
-        get_key = adapt(get_key)
-        get_key.__name__ = selector_name(limit.by)
-        set_fields(adapted, by=get_key)
-    if isinstance(limit, Rate) and isinstance(limit.cost, str):
-        get_cost = adapt(methodcaller("get", limit.cost))
-        get_cost.__name__ = limit.cost
-        set_fields(adapted, cost=get_cost)
+    @cache  # Limits with one name must have the same selector.
+    def adapt_selector(by: By) -> Selector:
+        return adapt(by if callable(by) else partial(_build_limit_key, field_names(by)), selector_name(by))
+
+    adapted = tuple(map(copy, limits))
+    for limit in adapted:
+        if limit.by is not None and field_names(limit.by) != ("tenant",):
+            set_fields(limit, by=adapt_selector(limit.by))
+        if isinstance(limit, Rate) and isinstance(limit.cost, str):
+            set_fields(limit, cost=adapt(methodcaller("get", limit.cost), limit.cost))
     return adapted
 
 

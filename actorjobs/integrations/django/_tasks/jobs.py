@@ -56,7 +56,7 @@ from actorjobs.integrations.django._tasks.arguments import (
     bind_arguments,
     find_stored_defaults,
     has_secret_parameter,
-    task_limit,
+    task_limits,
     task_optional_fields,
     task_uniqueness,
 )
@@ -141,7 +141,7 @@ def _build_job(task: Task[..., Any]) -> Definition:
         payload=payload,
         script=f"{task.func.__module__}:{task.func.__qualname__}",
         declared={**definition.declared, "unique": task_uniqueness(unique)} if unique else definition.declared,
-        limits=tuple(task_limit(limit, task.func, task.takes_context) for limit in limits),
+        limits=task_limits(limits, task.func, task.takes_context),
     )
 
 

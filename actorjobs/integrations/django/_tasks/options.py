@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from importlib.metadata import PackageNotFoundError, version
-from inspect import isfunction
+from inspect import isfunction, signature
 from typing import Any, Final, TypeVar
 
 import django
 from typing_extensions import Unpack
 
 from actorjobs._jobs.definition import prefix_errors
-from actorjobs._jobs.options.limits import field_names
+from actorjobs._jobs.options.limits import check_tenant_selector, field_names
 from actorjobs._jobs.options.spec import JOB_CHECKS, JobOptions, check_options
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations.django._tasks.arguments import check_names
@@ -77,6 +77,7 @@ def _check(function: Callable[..., Any], options: JobOptions) -> None:
         check_names(function, "unique", unique.by or ())
     if paths := checked.get("plaintext_fields"):
         check_names(function, "plaintext_fields", [path.partition(".")[0] for path in paths])
+    check_tenant_selector(checked.get("limits", ()), signature(function).parameters)
     for limit in checked.get("limits", ()):
         names = field_names(limit.by)
         if "tenant" in names and len(names) > 1:
