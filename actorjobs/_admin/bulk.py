@@ -445,9 +445,10 @@ class Bulk:
         if not self._guard.is_enabled:
             return run_ids
         runs = await self._fetch(plan, run_ids)
-        return [run.id for run in runs.values() if await self._is_allowed(tally.action, run)]
+        return [run.id for run in runs.values() if await self.is_allowed(tally.action, run)]
 
-    async def _is_allowed(self, action: Action, run: Run) -> bool:
+    async def is_allowed(self, action: Action, run: Run) -> bool:
+        """Return `True` unless the policy denies the action on the run."""
         try:
             await self._guard.require_on(action, run)
         except PolicyDenied:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from actorjobs._admin.audit import describe_override
 from actorjobs._admin.bulk import Bulk, BulkResult, ItemResult, Plan, RunChange
 from actorjobs._admin.context import AdminContext
+from actorjobs._admin.filters import authorize_listing
 from actorjobs._model.lifecycle import REOPENABLE, UNFINISHED
 from actorjobs._model.principal import principal_name
 from actorjobs._model.run import Run, RunState, describe_state
@@ -88,10 +89,10 @@ class Cancellations:
                     await self._store.runs.get(named.id), reason, children=children, force=force
                 )
 
-        uncompensated = await self._list_uncompensated(changed, force=force)
+        uncompensated = await self._find_uncompensated(changed, force=force)
         for group in groups:
             changed = await self.cancel(group, reason, force=force)
-            uncompensated += await self._list_uncompensated(changed, force=force)
+            uncompensated |= await self._find_uncompensated(changed, force=force)
             subject = f"the children of run {run.id} of {run.job}{override}"
             await self._audit.record_done("cancel", subject, runs=len(changed), reason=reason, tenant=run.tenant)
         *_, last = await self._follow(run)
@@ -135,25 +136,40 @@ class Cancellations:
         self, plan: Plan, reason: str | None, *, force: bool = False, spare_shared: bool = False
     ) -> BulkResult:
         """Cancel the matching runs. `spare_shared` skips those that have absorbed a dispatch from outside."""
-        uncompensated: list[str] = []
+        uncompensated: dict[str, bool] = {}
         shared: list[str] = []
 
         async def apply(run_ids: Sequence[str]) -> Mapping[str, ItemResult]:
             spared = await self._store.runs.list_shared(run_ids) if spare_shared else ()
             shared.extend(spared)
             changed = await self.cancel([run_id for run_id in run_ids if run_id not in spared], reason, force=force)
-            uncompensated.extend(await self._list_uncompensated(changed, force=force))
+            uncompensated.update(await self._find_uncompensated(changed, force=force))
             return dict.fromkeys(changed, True)
 
         result = await self._bulk.run("cancel", plan, apply, reason=reason, override=describe_override(force=force))
         if plan.dry_run:
             return replace(result, notes=await self._describe_dead_letters(plan, force=force))
+        if plan.limit is None or result.matched < plan.limit:
+            await self._confirm_dependents(plan, reason)
         return replace(result, notes=(*_describe_uncompensated(uncompensated), *describe_shared(shared)))
 
-    async def _list_uncompensated(self, changed: Mapping[str, Run | RunSummary], *, force: bool) -> list[str]:
+    async def _confirm_dependents(self, plan: Plan, reason: str | None) -> None:
+        """Cancel for good the selected runs that were canceled with a dependency before the scan reached them."""
+        if RunState.SCHEDULED not in (plan.where.state or ()):
+            return
+        run_ids = plan.run_ids
+        if run_ids is None:
+            run_ids = await self._store.runs.list_canceled_dependents(await authorize_listing(self._guard, plan.where))
+        for group in batched(run_ids, _PAGE_SIZE):
+            runs = await self._store.runs.get_existing(group, omit_large=not self._guard.is_enabled)
+            canceled = [run for run in runs if run.state is RunState.CANCELED]
+            if allowed := [run.id for run in canceled if await self._bulk.is_allowed("cancel", run)]:
+                await self.cancel(allowed, reason, force=False)
+
+    async def _find_uncompensated(self, changed: Mapping[str, Run | RunSummary], *, force: bool) -> dict[str, bool]:
         """Return the canceled runs whose completed steps stand, unless the caller has asked for that."""
         run_ids = [run_id for run_id, run in changed.items() if run.state is RunState.CANCELED and run.attempt]
-        return list(await self._store.runs.list_uncompensated(run_ids)) if run_ids and not force else []
+        return dict(await self._store.runs.find_uncompensated(run_ids)) if run_ids and not force else {}
 
     async def count_dead_letters(self, plan: Plan) -> DeadLetters:
         """Count the dead letters that a plan selects."""
@@ -198,7 +214,9 @@ def describe_successors(named_id: str, run: Run, last: Run, taker_id: str | None
         The warnings for the caller.
     """
     notes: list[str] = []
-    if run.id != named_id:
+    if run.id != named_id and run.state is RunState.SUCCEEDED:
+        notes.append(f"Run {named_id} has been superseded by run {run.id}, which has succeeded. Nothing was canceled.")
+    elif run.id != named_id:
         notes.append(f"Run {named_id} has been superseded, so the cancellation applies to run {run.id} instead.")
     elif last.id != run.id:
         notes.append(
@@ -210,20 +228,29 @@ def describe_successors(named_id: str, run: Run, last: Run, taker_id: str | None
     return notes
 
 
-def _describe_uncompensated(run_ids: Sequence[str]) -> list[str]:
-    if not run_ids:
-        return []
-    return [
-        f"The completed steps of {_name_runs(run_ids)} were not compensated, because the handler was not resumed. "
-        "Undo their effects yourself if necessary."
-    ]
+def _describe_uncompensated(is_relied_on: Mapping[str, bool]) -> list[str]:
+    notes: list[str] = []
+    if run_ids := [run_id for run_id, is_needed in is_relied_on.items() if not is_needed]:
+        notes.append(
+            f"The completed steps of {_name_runs(run_ids)} were not compensated, because the handler was not resumed. "
+            "Undo their effects yourself if necessary."
+        )
+    if run_ids := [run_id for run_id, is_needed in is_relied_on.items() if is_needed]:
+        notes.append(
+            f"The completed steps of {_name_runs(run_ids)} were not compensated, because a later dispatch has the "
+            "same idempotency keys, and relies on their effects."
+        )
+    return notes
 
 
 def describe_shared(run_ids: Sequence[str]) -> list[str]:
     """Name the shared runs that a cancellation has spared."""
     if not run_ids:
         return []
-    return [f"The cancellation spared {_name_runs(run_ids)}, which another caller has dispatched too."]
+    return [
+        f"The cancellation spared {_name_runs(run_ids)}, which another caller has dispatched too. "
+        "If no caller needs that work, cancel it by ID with `runs cancel`."
+    ]
 
 
 def _name_runs(run_ids: Sequence[str]) -> str:

@@ -48,7 +48,9 @@ async def test_cancellation_spares_and_names_the_new_run(shop: Shop, caplog: pyt
     assert f"Run {new.id} has taken the expired idempotency key of run {old.id}" in caplog.text
 
 
-async def test_cancellation_does_not_undo_the_steps_that_the_new_run_shares(shop: Shop) -> None:
+async def test_cancellation_does_not_undo_the_steps_that_the_new_run_shares(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
     old = await shop.fail(saga.options(**MONTHLY).dispatch(), "ship", seconds=100)
     await saga.options(**MONTHLY).dispatch()
     await shop.work()
@@ -56,6 +58,8 @@ async def test_cancellation_does_not_undo_the_steps_that_the_new_run_shares(shop
     await shop.work()
     assert effects == ["deposit", "alert", "deposit", "ship"]
     assert keys[0] == keys[2]
+    assert "relies on their effects" in caplog.text
+    assert "Undo their effects" not in caplog.text
 
 
 async def test_hourly_sync_continues_after_a_failure(shop: Shop) -> None:
