@@ -515,7 +515,10 @@ class MemoryRuns:
             changes |= {"payload": run.payload, "unset_fields": run.unset_fields}
             changes |= {"after": (), "run_at": run.available_at if delay is None else None}
         replay = envelope.model_copy(update=changes)
-        if refusal := check_replay(replay, run.state, run.replayed_as, has_successor=run.replayed_as is not None):
+        last = run
+        while last.replayed_as is not None:
+            last = self[last.replayed_as].run
+        if refusal := check_replay(replay, run.state, run.replayed_as, None if last is run else last.id):
             raise ReplayRefused(refusal)
         return (await self._dispatch(replay)).run_id
 

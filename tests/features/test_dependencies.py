@@ -50,7 +50,7 @@ async def test_blocked_run_reports_its_dependency(make_runtime: MakeRuntime) -> 
             ):
                 await handle.result(timeout=60)
         [reason] = (await runtime.runs.explain(later.id)).reasons
-        assert f"run {bad.id} (test:add), which was dead-lettered. Retry the dependency" in reason
+        assert f"run {bad.id} (test:add), which was dead-lettered. Recover it as" in reason
         explanation = await runtime.runs.explain(last.id)
         assert (explanation.status, later.id in explanation.reasons[0]) == ("blocked", True)
         assert (await runtime.check_pending()).incompatible == ()

@@ -15,7 +15,7 @@ from actorjobs._store.durable.compensations import find_compensated_ancestors
 from actorjobs._store.durable.rewind import check_retries, decide_recoveries, load_journals
 from actorjobs._store.lifecycle.obsolete import find_obsolete
 from actorjobs._store.lifecycle.ticks import find_busy_ticks
-from actorjobs._store.sql.run_types import RunRow, RunStatus
+from actorjobs._store.sql.run_types import LinkedRun, RunRow
 
 
 def load_recovery(context: StoreContext, connection: Connection, run_id: str) -> Recovery:
@@ -68,11 +68,14 @@ def describe_obsolete(
     context: StoreContext, connection: Connection, obsolete: Mapping[str, Obsolescence]
 ) -> dict[str, str]:
     """Return the reason and the next commands for each obsolete run, by run ID."""
-    rows = context.fetch_by_id(connection, RunStatus, obsolete)
+    rows = context.fetch_by_id(connection, LinkedRun, obsolete)
     recoveries = load_recoveries(context, connection, rows, find_compensated_ancestors(context, connection, rows))
     advice: dict[str, str] = {}
     for run_id, obsolescence in obsolete.items():
         is_dead_letter = run_id in rows and rows[run_id].is_dead_letter
+        holds_order = run_id in rows and rows[run_id].is_order_holder
         recovery = recoveries.get(run_id, Recovery())
-        advice[run_id] = advise_obsolete(run_id, obsolescence, recovery, is_dead_letter=is_dead_letter)
+        advice[run_id] = advise_obsolete(
+            run_id, obsolescence, recovery, is_dead_letter=is_dead_letter, holds_order=holds_order
+        )
     return advice

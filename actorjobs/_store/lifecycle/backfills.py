@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from sqlalchemy import Connection
 
@@ -40,21 +40,24 @@ def find_backfill_skips(
         family |= level
         pending = {run.parent for run in level.values() if run.parent} - family.keys()
     selects_replays = isinstance(selection, RunFilter) and bool(selection.is_replay)
-    selected_ids = filter_selected(
-        context, connection, selection, {run.parent for run in family.values() if run.parent}
-    )
+    parent_ids = {run.parent for run in family.values() if run.parent}
+    selected_ids = filter_selected(context, connection, selection, parent_ids)
+    # The replay of an ancestor may not have succeeded yet.
+    in_any_state = replace(selection, state=None) if isinstance(selection, RunFilter) else selection
+    matching_ids = filter_selected(context, connection, in_any_state, parent_ids)
 
     skips: dict[str, str] = {}
     for run_id in family.keys() & run_ids:
         run, *ancestors = follow_links(family, family[run_id], lambda run: run.parent).values()
         repeated = next((other for other in ancestors if other.id in selected_ids or other.was_repeated), None)
-        if repeated is not None:
-            skips[run_id] = (
-                f"It was skipped, because the replay of its ancestor, run {repeated.id}, dispatches it again."
-            )
-        elif not selects_replays and any(other.is_repeat for other in (run, *ancestors)):
+        matching = [run, *(other for other in ancestors if other.id in matching_ids)]
+        if not selects_replays and any(other.is_repeat for other in matching):
             skips[run_id] = (
                 "It was skipped, because it results from an earlier replay with again=True. "
                 "To repeat the replays too, pass replayed=True, or --replayed."
+            )
+        elif repeated is not None:
+            skips[run_id] = (
+                f"It was skipped, because the replay of its ancestor, run {repeated.id}, dispatches it again."
             )
     return skips

@@ -1,7 +1,8 @@
 """Compare the runs of a "keep the latest" key, which have the same `latest_key`.
 
 A payload is newer than another if it has a later position. A replay inherits the position
-of the failed run that it repeats, so its payload is as old as that run's.
+of the run that it repeats, so its payload is as old as that run's. Only an edit of a
+succeeded run's payload is new.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ from typing import Any
 
 from sqlalchemy import ColumnElement, Connection, FromClause, Select, func, select, tuple_
 
-from actorjobs._model.run import RunState
 from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.bulk import fetch_among, update_all
 from actorjobs._store.schema.columns import force_index
@@ -70,7 +70,7 @@ def find_newer_payloads(connection: Connection, run_ids: Iterable[str], *, waiti
 
 
 def mark_overtaken(context: StoreContext, connection: Connection, run_ids: Iterable[str]) -> None:
-    """Mark the unsuccessful runs that these runs have overtaken, before these runs are deleted."""
+    """Mark the runs that these runs have overtaken, before these runs are deleted."""
     started = _Payload.read_all(fetch_among(connection, _STARTED_PAYLOADS, runs.c.id, run_ids))
     if not started:
         return
@@ -80,9 +80,8 @@ def mark_overtaken(context: StoreContext, connection: Connection, run_ids: Itera
     candidates = _PAYLOADS.where(
         runs.c.inserted_at <= max(run.finished_at or now for run in started),
         runs.c.namespace == context.namespace,
-        runs.c.state != RunState.SUCCEEDED.value,
         runs.c.is_overtaken.is_(None),
     )
     rows = fetch_among(connection, force_index(candidates, runs, "actorjobs_runs_latest"), runs.c.latest_key, newest)
-    overtaken_ids = [run.id for run in _Payload.read_all(rows) if run.position < newest[run.latest_key]]
-    update_all(connection, overtaken_ids, is_overtaken=True)
+    overtaken_ids = {run.id for run in _Payload.read_all(rows) if run.position < newest[run.latest_key]}
+    update_all(connection, overtaken_ids - {run.id for run in started}, is_overtaken=True)

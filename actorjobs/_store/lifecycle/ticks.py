@@ -55,6 +55,11 @@ class _Schedule(TypedRow):
         return "tenant" not in envelope or (envelope["tenant"] or "") == run.tenant
 
 
+@dataclass(frozen=True)
+class _LastRun(RunId):
+    order_key: str | None
+
+
 def get_schedule_name(meta: Mapping[str, Any], parent: str | None) -> str | None:
     """Return the schedule that a run's `meta` names, unless the run has a parent, which may have passed it on."""
     name = meta.get("schedule")
@@ -101,15 +106,18 @@ def _decide(
             ticks[name].append(run)
     exclusive = _fetch_exclusive(context, connection, ticks, lock=lock)
     last_ids = [schedule.last_run for schedule in exclusive if schedule.last_run]
-    unfinished = context.fetch_by_id(connection, RunId, last_ids, runs.c.finished_at.is_(None))
+    unfinished = context.fetch_by_id(connection, _LastRun, last_ids, runs.c.finished_at.is_(None))
 
     changes: list[Change] = []
     errors: dict[str, ScheduleBusy] = {}
     for schedule in exclusive:
         error = busy.get(schedule.name)
-        if schedule.last_run is not None and schedule.last_run in unfinished:
-            error = ScheduleBusy(schedule.name, schedule.last_run)
+        last = unfinished.get(schedule.last_run or "")
+        if last is not None:
+            error = ScheduleBusy(schedule.name, last.id)
         for run in filter(schedule.may_have_created, ticks[schedule.name]):
+            if last is not None and run.is_order_holder and run.order_key == last.order_key:
+                continue  # The unfinished run cannot start before this one has finished.
             if error is None:
                 changes.append(({"namespace": context.namespace, "name": schedule.name}, {"last_run": run.id}))
                 error = ScheduleBusy(schedule.name, run.id)

@@ -52,7 +52,7 @@ def test_burst_worker_runs_dependents_and_batches_can_be_managed(shell: Shell, c
     [dependencies] = [finding for finding in cli.json("doctor")["findings"] if finding["check"] == "dependencies"]
     assert dependencies["message"].startswith("1 run blocked by ")
     status, output, _ = cli("runs", "explain", last)
-    assert (status, "which was dead-lettered. Retry the dependency or cancel this run." in output) == (0, True)
+    assert (status, "which was dead-lettered. Recover it as `actorjobs runs explain" in output) == (0, True)
     [canceled] = cli.json("batches", "cancel", batch, "--reason", "enough")
     assert canceled["state"] == "failed"
     assert cli.json("batches", "retry", batch)[0]["state"] == "running"

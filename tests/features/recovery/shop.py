@@ -35,6 +35,7 @@ async def perform(item: str) -> None:
 
 charge = job("shop:charge")(perform)
 post = job("shop:post", limits=aj.Ordered())(perform)
+ledger = job("shop:ledger", limits=aj.Ordered(on_dead_letter="hold"))(perform)
 account = job("shop:account", unique=aj.Unique())(perform)
 
 
@@ -133,7 +134,7 @@ async def approval(ctx: aj.DurableContext) -> None:
 
 
 JOBS = (
-    *(charge, post, account, price, stock, alert, order, statement),
+    *(charge, post, ledger, account, price, stock, alert, order, statement),
     *(fallback, saga, refunding, notify, plain, reprice, signup, approval),
 )
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 import actorjobs as aj
 from tests.features.recovery.shop import (
     Shop,
+    account,
     charge,
     effects,
     failing,
@@ -186,3 +189,27 @@ async def test_canceled_parent_leaves_a_shared_child_to_the_other(shop: Shop, ca
     await shop.work(100)
     assert effects == ["account", "second"]
     assert f"spared run {(await shop.find('account')).id}" in caplog.text
+
+
+@pytest.mark.parametrize(("criteria", "is_shipped"), [({"job": "shop:post"}, False), ({"job": "shop:alert"}, True)])
+async def test_filter_also_cancels_a_run_that_was_canceled_with_its_dependency(
+    shop: Shop, criteria: dict[str, Any], is_shipped: bool
+) -> None:
+    """A large or paced cancellation can reach a dependent only after its dependency has canceled it."""
+    payment = await charge.dispatch("charge")
+    await shop.fail(post.options(after=payment).dispatch("ship"), "charge")
+    await payment.cancel()
+    await shop.work()
+    await shop.runs.cancel_many(**criteria)
+    await shop.runs.retry(payment.id)
+    await shop.work()
+    assert effects == ["charge", "ship"][: 1 + is_shipped]
+
+
+async def test_returned_duplicate_is_not_locked_by_the_callers_transaction(any_url: str) -> None:
+    async with aj.Runtime(store=any_url, jobs=[account]).client() as runtime:
+        async with runtime.batch("import") as batch:
+            existing = await batch.dispatch(account, "account")
+        async with runtime.store.engine.begin() as first, runtime.store.engine.begin() as second:
+            for connection in (first, second):
+                assert (await account.options(tx=connection).dispatch("account")).id == existing.id

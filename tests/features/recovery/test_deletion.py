@@ -81,3 +81,26 @@ async def test_deferred_run_can_be_rescheduled(shop: Shop) -> None:
     await shop.runs.reschedule(handle.id, shop.clock.now())
     await shop.work()
     assert effects == ["a"]
+
+
+@pytest.mark.parametrize("callback", ["catch", "finally_"])
+@pytest.mark.parametrize("seconds", [1, 30], ids=["during", "after"])
+async def test_batch_recovers_without_the_callback_of_its_failure(shop: Shop, callback: str, seconds: int) -> None:
+    failing.update(("a", "alert"))
+    callbacks: dict[str, Any] = {"then": charge.envelope("ship"), callback: charge.envelope("alert")}
+    async with shop.runtime.batch("order", **callbacks) as batch:
+        member = await batch.dispatch(charge, "a")
+    await shop.fail(charge.options(after=batch).dispatch("report"))
+    await member.replay(delay=20)
+    await shop.work(seconds)
+    await shop.runs.delete((await shop.find("alert")).id)
+    await shop.work(60)
+    assert [effect for effect in effects if effect != "alert"] == ["a", "ship", "report"]
+
+
+async def test_advice_does_not_promise_a_retry_without_its_dependency(shop: Shop) -> None:
+    payment = await charge.dispatch("charge")
+    shipment = await shop.fail(charge.options(after=payment).dispatch("ship"), "charge")
+    await shop.runs.delete(payment.id)
+    await shop.work()
+    assert "dispatch the job again instead" in await shop.advice(shipment.id)

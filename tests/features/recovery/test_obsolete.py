@@ -14,6 +14,7 @@ from tests.features.recovery.shop import (
     effects,
     failing,
     fallback,
+    ledger,
     notify,
     order,
     plain,
@@ -232,3 +233,13 @@ async def test_obsolete_runs_do_not_use_up_a_limit(shop: Shop) -> None:
         await shop.fail(charge.dispatch(item), item)
     await shop.recover(limit=1)
     assert effects == ["second card", "a"]
+
+
+async def test_refusal_says_how_to_free_the_key_of_an_obsolete_run(shop: Shop) -> None:
+    hourly = ledger.options(idempotency_key="hourly", key_expires_in=60)
+    old = await shop.fail(hourly.dispatch("old"), "old", seconds=100)
+    await hourly.dispatch("new")
+    [(_, reason)] = (await shop.recover()).failed
+    assert f"frees its Ordered key for later runs, use `runs cancel {old.id}`" in reason
+    await shop.fail(old.cancel())
+    assert effects == ["new"]

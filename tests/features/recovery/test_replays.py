@@ -108,3 +108,45 @@ async def test_backfill_skips_a_payload_that_has_a_newer_one(shop: Shop, newer: 
     await shop.work()
     assert "has a newer payload" in message
     assert sorted(effects) == ["new"] * (newer == "succeeded") + ["other product"]
+
+
+@pytest.mark.parametrize("edit_fails", [False, True])
+async def test_delayed_backfill_does_not_overtake_a_later_edit(shop: Shop, edit_fails: bool) -> None:
+    await shop.fail(price.dispatch(1, "old"))
+    await shop.runs.replay_many(everything=True, again=True, delay=60)
+    await shop.fail(price.dispatch(1, "new"), *(["new"] if edit_fails else []), seconds=100)
+    await shop.recover()
+    assert effects == ["old", "old", "new"]
+
+
+async def test_repeated_payload_does_not_make_a_newer_one_obsolete(shop: Shop) -> None:
+    old = await shop.fail(price.dispatch(1, "old"))
+    await shop.fail(price.dispatch(1, "new"), "new")
+    await shop.fail(old.replay(again=True))
+    await shop.recover()
+    assert effects == ["old", "old", "new"]
+
+
+async def test_backfill_skips_a_payload_whose_newer_one_was_deleted(shop: Shop) -> None:
+    await shop.fail(price.dispatch(1, "old"))
+    await shop.runs.delete((await shop.fail(price.dispatch(1, "new"))).id)
+    [(_, reason)] = (await shop.runs.replay_many(everything=True, again=True)).failed
+    assert "a run that was deleted had a newer payload" in reason
+    await shop.work()
+    assert effects == ["old", "new"]
+
+
+async def test_children_of_a_backfill_can_be_backfilled_once(shop: Shop) -> None:
+    await shop.fail(order.dispatch(["a"]))
+    for criteria in ({"everything": True}, {"everything": True}, {"job": "shop:charge"}, {"job": "shop:charge"}):
+        await shop.runs.replay_many(**criteria, again=True)
+        await shop.work()
+    assert effects == ["a", "ship", "a", "ship", "a"]
+
+
+async def test_refusal_names_the_last_repeat(shop: Shop) -> None:
+    first = last = await shop.fail(charge.dispatch("a"))
+    for _ in range(2):
+        last = await shop.fail(last.replay(again=True))
+    with pytest.raises(aj.RunStateConflict, match=f"replayed as run {last.id}"):
+        await first.replay(again=True)

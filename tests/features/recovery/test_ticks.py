@@ -11,6 +11,7 @@ from tests.features.recovery.shop import (
     Shop,
     charge,
     effects,
+    ledger,
 )
 
 
@@ -65,3 +66,12 @@ async def test_other_tenant_cannot_occupy_a_schedule(shop: Shop) -> None:
         forged = await shop.fail(charge.options(meta={"schedule": "sweep", "tick": ""}).dispatch("a"), "a")
     await shop.runs.retry(forged.id)
     assert (await shop.runtime.schedules.get("sweep")).last_run != forged.id
+
+
+@pytest.mark.parametrize("command", ["retry", "replay"])
+async def test_tick_that_holds_its_key_is_recovered_before_the_tick_behind_it(shop: Shop, command: str) -> None:
+    schedule = aj.Schedule("sweep", job=ledger.envelope("sweep"), every=600, overlap="skip")
+    await shop.fail(shop.runtime.schedules.put(schedule), "sweep", seconds=1300)
+    await getattr(shop.runs, f"{command}_many")(everything=True)
+    await shop.work()
+    assert effects == ["sweep", "sweep"]
