@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+import logging
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -18,7 +18,9 @@ from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._store.reports import ScheduleInfo
 from actorjobs._store.schedules import Declaration, build_declaration
 from actorjobs._worker.scheduler import report_missed_ticks
-from actorjobs.errors import InvalidOption, UnknownSchedule
+from actorjobs.errors import InvalidOption
+
+logger = logging.getLogger("actorjobs.schedules")
 
 
 class Schedules:
@@ -42,11 +44,21 @@ class Schedules:
         self._guard = services.guard
         self._pipeline = context.pipeline
         self._runs = runs
+        self._taken_names: set[str] = set()
+        """The names that the last declaration skipped. A starting worker may declare more than once."""
 
     async def _declare(self, schedules: Sequence[Schedule]) -> Declaration:
         """Store the schedules that the application declares in code, at worker startup."""
         declaration = build_declaration([self._prepare(schedule) for schedule in schedules])
-        report_missed_ticks(self._services, await self._store.schedules.declare(declaration), declaration.templates)
+        result = await self._store.schedules.declare(declaration)
+        report_missed_ticks(self._services, result.dropped, declaration.templates)
+        for name in sorted(result.taken_names - self._taken_names):
+            logger.error(
+                "Skipping the declared schedule %s, because put() has stored a schedule with that name for another "
+                "tenant. Rename the declared schedule, or delete the stored schedule and restart the worker.",
+                name,
+            )
+        self._taken_names = result.taken_names
         return declaration
 
     def _prepare(self, schedule: Schedule) -> Schedule:
@@ -80,23 +92,16 @@ class Schedules:
         if tx is not None:
             tx = resolve_transaction(tx)
         store = self._store.schedules
-        get: Callable[[str], Awaitable[ScheduleInfo]] = store.get if tx is None else partial(store.get_in, tx=tx)
         schedule = self._prepare(schedule)
         await self._guard.enqueue(schedule.envelope, "schedule")
-        with suppress(UnknownSchedule):
-            if (await get(schedule.name)).tenant != schedule.envelope.tenant:
-                raise InvalidOption(
-                    f"Schedule {schedule.name!r} belongs to another tenant. Choose another name, such as "
-                    f"{schedule.name}:{schedule.envelope.tenant or 'all'}, or delete the existing schedule first."
-                )
-        missed = await (store.put(schedule) if tx is None else store.put_in(schedule, tx))
+        stored, missed = await (store.put(schedule) if tx is None else store.put_in(schedule, tx))
         report = partial(report_missed_ticks, self._services, missed, {schedule.name: schedule.envelope})
         if tx is None:
             report()
         elif missed:
             self._services.events.after_commit(tx, report)
         await self._audit.record_in(tx, "put", f"schedule {schedule.name}", tenant=schedule.envelope.tenant)
-        return await get(schedule.name)
+        return stored
 
     async def list(self) -> Sequence[ScheduleInfo]:
         """List all schedules in order of name.
@@ -147,8 +152,9 @@ class Schedules:
         """
         name = check_string(name, "name")
         reason = check_string(reason, "reason")
-        await self._guard.require_on("pause", await self._store.schedules.get(name), resource="schedule")
-        paused, dropped = await self._store.schedules.pause(name, reason)
+        schedule = await self._store.schedules.get(name)
+        await self._guard.require_on("pause", schedule, resource="schedule")
+        paused, dropped = await self._store.schedules.pause(name, reason, authorized=schedule)
         if dropped:
             report_missed_ticks(self._services, {name: dropped}, {name: paused})
         await self._audit.record_done("pause", f"schedule {name}", reason=reason, tenant=paused.tenant)
@@ -168,8 +174,9 @@ class Schedules:
             PolicyDenied: The policy denies the `pause` action.
         """
         name = check_string(name, "name")
-        await self._guard.require_on("pause", await self._store.schedules.get(name), resource="schedule")
-        resumed = await self._store.schedules.resume(name)
+        schedule = await self._store.schedules.get(name)
+        await self._guard.require_on("pause", schedule, resource="schedule")
+        resumed = await self._store.schedules.resume(name, authorized=schedule)
         await self._audit.record_done("resume", f"schedule {name}", tenant=resumed.tenant)
         return resumed
 
@@ -195,7 +202,7 @@ class Schedules:
                 "Pause it, or remove it from Runtime(schedules=...) and deploy. If it has already been removed, "
                 f"run `actorjobs schedules delete {name} --force`, or pass force=True in Python."
             )
-        await self._store.schedules.delete(name)
+        await self._store.schedules.delete(name, authorized=schedule)
         await self._audit.record_done("delete", f"schedule {name}", tenant=schedule.tenant)
 
     async def run_now(self, name: str) -> RunHandle[Any]:
@@ -216,14 +223,15 @@ class Schedules:
                 `enqueue` action.
         """
         name = check_string(name, "name")
-        envelope = await self._store.schedules.envelope(name)
-        await self._guard.require_on("read", envelope, resource="schedule")
         schedule = await self._store.schedules.get(name)
+        envelope = await self._store.schedules.envelope(name)
+        for target in (schedule, envelope):  # Another tenant may have reused the name in between.
+            await self._guard.require_on("read", target, resource="schedule")
         envelope = stamp_envelope(envelope, name, self._services.clock.now(), schedule.tz)
         # Like a tick, this skips dispatch middleware.
         accepted = await self._pipeline.process(envelope, middleware=())
         await self._audit.record_done(
             "run now", f"schedule {name}, as run {accepted.run_id}", runs=1, tenant=envelope.tenant
         )
-        await self._store.schedules.record_run(name, accepted.run_id)
+        await self._store.schedules.record_run(name, accepted.run_id, authorized=schedule)
         return self._runs.handle(accepted.run_id, envelope.job)

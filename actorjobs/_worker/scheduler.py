@@ -68,8 +68,8 @@ class Scheduler:
         """
         if self._clock.monotonic() - self._declared_at > REDECLARE_INTERVAL:
             self._declared_at = self._clock.monotonic()
-            missed = await self._store.schedules.declare(self._declaration, redeclare=True)
-            report_missed_ticks(self._services, missed, self._declaration.templates)
+            declared = await self._store.schedules.declare(self._declaration, redeclare=True)
+            report_missed_ticks(self._services, declared.dropped, self._declaration.templates)
         due = await self._store.schedules.due()
         names = [
             name for name, is_declared in due.names.items() if not is_declared or name in self._declaration.schedules
