@@ -25,7 +25,7 @@ async def _authorize(services: Services, envelope: Envelope) -> None:
     if envelope.parent is not None and envelope.parent != inherited_fields().get("parent"):  # It was set by hand.
         run_ids.append(envelope.parent)
     if run_ids:
-        for run in await store.runs.get_existing(run_ids):
+        for run in (await store.runs.resolve_existing(run_ids)).values():
             await guard.require_on("read", run)
     if envelope.batch is not None:
         ids.append(parse_batch_id(envelope.batch))

@@ -131,7 +131,7 @@ class JobHarness:
         """
         await asyncio.sleep(0)  # Commits are reported with the next iteration of the event loop.
         run_ids = self._committed.take()
-        if run_ids and len(await get_store(self.runtime).runs.states(run_ids)) < len(run_ids):
+        if run_ids and len(await get_store(self.runtime).runs.resolve_existing(run_ids)) < len(run_ids):
             raise InvalidOption(
                 "A session committed a dispatch, but the run is not in the database. The session is probably bound to "
                 "a transaction that the test rolls back, which the harness's connections cannot see. Let the session "
