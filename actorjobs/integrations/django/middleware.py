@@ -34,6 +34,11 @@ class TenantMiddleware:
     A request without a tenant is anonymous, which `TenantIsolation` restricts. An
     invalid tenant name results in a 400 response.
 
+    The resolver runs before the view. Django REST framework authenticates inside the
+    view, so `request.user` is still anonymous for a request with a token. Such requests
+    would share their runs and idempotency keys across tenants, so the resolver must
+    authenticate the token itself. See `docs/integrations/django.md`.
+
     Args:
         get_response: The next middleware or the view, which may be sync or async.
 
