@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from functools import partial
@@ -234,3 +235,112 @@ def test_link_cannot_leave_a_random_default_to_each_attempt() -> None:
         with pytest.raises(aj.InvalidOption, match="'reference'"):
             aj.chain(*links)
     aj.chain(add_one.step(1), pay.step(reference=uuid4()), pay.step())
+
+
+def test_whole_result_does_not_supply_a_random_default() -> None:
+    class Receipt(BaseModel):
+        reference: UUID = Field(default_factory=uuid4)
+
+    @aj.job("test:new-reference")
+    async def new_reference() -> UUID:
+        return uuid4()
+
+    @aj.job("test:receipt")
+    async def send_receipt(receipt: Receipt) -> None: ...
+
+    with pytest.raises(aj.InvalidOption, match="'reference'"):
+        aj.chain(new_reference.step(), send_receipt.step())
+
+
+@aj.job("test:echo")
+async def echo(value: Any) -> Any:
+    return value
+
+
+class Purge(BaseModel):
+    days: Any = 365
+    dry_run: bool = False
+
+
+class Days(RootModel[Any]):
+    root: Any = 365
+
+
+@aj.job("test:purge")
+async def purge(days: Any = 365, dry_run: bool = False) -> Any:
+    return days
+
+
+@aj.job("test:purge-model")
+async def purge_model(payload: Purge) -> Any:
+    return payload.days
+
+
+@aj.job("test:purge-root")
+async def purge_root(payload: Days) -> Any:
+    return payload.root
+
+
+class PurgeJob(aj.Job[Purge, Any]):
+    name = "test:purge-class"
+
+    async def perform(self, payload: Purge, ctx: aj.JobContext) -> Any:
+        return payload.days
+
+
+class Order(BaseModel):
+    coupon: str | None
+    note: str | None = "gift"
+
+
+@aj.job("test:apply")
+async def apply(coupon: str | None, note: str | None = "gift") -> list[Any]:
+    return [coupon, note]
+
+
+@aj.job("test:apply-model")
+async def apply_model(order: Order) -> list[Any]:
+    return [order.coupon, order.note]
+
+
+@aj.job("test:apply-object")
+async def apply_object(coupon: Image | None, note: str | None = "gift") -> list[Any]:
+    return [coupon, note]
+
+
+PURGES: list[Any] = [purge, purge_model, PurgeJob]
+APPLIES: list[Any] = [apply, apply_model, apply_object]
+
+
+@pytest.fixture(params=["harness", "inline"])
+async def pass_on(
+    request: pytest.FixtureRequest, sqlite_url: str
+) -> AsyncGenerator[Callable[[Any, Any], Awaitable[Any]]]:
+    """A function that returns the result of a link after the previous link has returned a value."""
+
+    async def perform(value: Any, link: Any) -> Any:
+        run = await aj.chain(echo.step(value), link).dispatch()
+        if request.param == "harness":
+            await harness.drain()
+        return await run.result()
+
+    if request.param == "inline":
+        with InlineDispatcher():
+            yield perform
+    else:
+        async with JobHarness(echo, purge_root, *PURGES, *APPLIES, store=sqlite_url) as harness:
+            yield perform
+
+
+async def test_result_fills_an_optional_parameter_only_by_name(pass_on: Any) -> None:
+    for job in PURGES:
+        for value in (0, [1], None, {"rows": 0}):
+            assert await pass_on(value, job.step()) == 365, (job, value)
+        assert await pass_on({"days": 7}, job.step()) == 7
+        assert await pass_on({"days": None}, job.step(dry_run=True)) is None
+    assert await pass_on(0, purge_root.step()) == 365
+
+
+async def test_none_fills_a_required_parameter(pass_on: Any) -> None:
+    for job in APPLIES:
+        assert await pass_on(None, job.step()) == [None, "gift"], job

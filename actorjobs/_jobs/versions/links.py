@@ -18,8 +18,8 @@ def merge_result(payload: str, input_fields: Sequence[str] | str, result: str | 
     - A string: that field receives the whole result.
     - An empty list: the result replaces the payload.
     - A list of names: those fields are copied from the result. A result that is not an
-      object goes into the first field, unless that field's name is "". See also
-      `InputField.takes_object`.
+      object, such as `null`, goes into the first field, unless that field's name is "".
+      See also `InputField.takes_object`.
 
     Fields that are already in the payload take precedence.
     """
@@ -31,10 +31,8 @@ def merge_result(payload: str, input_fields: Sequence[str] | str, result: str | 
     else:
         first, takes_object = InputField.parse(input_fields[0])
         fields: dict[str, Any] = {first: value}
-        if isinstance(value, dict | None):
-            fields = cast("dict[str, Any]", value or {})
-        if value is not None and takes_object and first not in fields:
-            fields = {first: value}
+        if isinstance(value, dict) and (first in value or not takes_object):
+            fields = cast("dict[str, Any]", value)
         taken = {name: fields[name] for name in (first, *input_fields[1:]) if name and name in fields}
     return orjson.dumps(taken | (orjson.loads(payload) or {})).decode()
 
