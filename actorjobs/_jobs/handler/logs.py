@@ -116,8 +116,10 @@ def _redact_nested(value: Any) -> Any:
     if isinstance(value, Mapping):
         items = cast("Mapping[object, Any]", value).items()
         return {key: REDACTED if is_secret_field(str(key), item) else _redact_nested(item) for key, item in items}
-    if type(value) in (list, tuple):
-        return type(value)(map(_redact_nested, value))
+    if isinstance(value, list):
+        return list(map(_redact_nested, cast("list[object]", value)))
+    if type(value) is tuple:
+        return tuple(map(_redact_nested, cast("tuple[object, ...]", value)))
     return value
 
 

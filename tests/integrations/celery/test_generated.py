@@ -64,6 +64,22 @@ def test_dispatch_accepts_the_arguments_of_delay(tmp_path: Path) -> None:
     check(code, tmp_path)
 
 
+def test_task_can_modify_its_request(tmp_path: Path) -> None:
+    code = """
+        @app.task(bind=True)
+        def task(self):
+            self.request.headers["hops"].append("worker")
+            return self.request.headers["hops"]
+
+        async def main(job):
+            async with JobHarness(job, store="sqlite://") as harness:
+                handle = await job.options(meta={"celery": {"headers": {"hops": ["web"]}}}).dispatch()
+                await harness.advance(1)
+                assert await handle.result() == ["web", "worker"]
+    """
+    check(code, tmp_path)
+
+
 def test_schedule_passes_variadic_arguments(tmp_path: Path) -> None:
     code = """
         @app.task

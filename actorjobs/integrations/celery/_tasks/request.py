@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Mapping, Sequence
+from copy import deepcopy
 from typing import Any, Final
 
 from actorjobs._jobs.handler.context import JobContext
@@ -38,7 +39,8 @@ def build_request(
         run_id = run.run_id
         checkpoint = run.state
         earlier_failures = run.failures
-    metadata: Mapping[str, Any] = run.meta.get("celery") or {}
+    # Celery and tasks modify parts of a request, such as its chain and headers.
+    metadata: Mapping[str, Any] = deepcopy(run.meta.get("celery") or {})
     headers: Mapping[str, Any] = metadata.get("headers") or {}
     route: Mapping[str, Any] = metadata.get("route") or {}
     task_id = metadata.get("id") or run_id
