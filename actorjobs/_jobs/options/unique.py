@@ -95,7 +95,8 @@ class Unique:
                 the runs of one key are also performed in order.
             max_wait: The maximum time by which replacements can postpone the start,
                 measured from the first dispatch, in seconds or as a `timedelta`.
-                Requires `on_conflict="replace"`.
+                It never makes a run due earlier than it already was. Requires
+                `on_conflict="replace"`.
 
         Raises:
             InvalidOption: An argument is invalid or conflicts with another argument.
