@@ -236,7 +236,7 @@ def limit_key(name: str, value: object) -> str:
 
 
 def name_own_limit(kind: str, owner: str, selector: str) -> str:
-    """Name a limit that has no `key=`, as in `job@crm:sync/customer_id`.
+    """Return the name of a limit that has no `key=`, as in `job@crm:sync/customer_id`.
 
     No `key=` contains `@`. The selector stays whole and last, because erasure finds a
     limit key by its field.

@@ -29,9 +29,9 @@ class Queue:
         actor: An `Actor` subclass whose instances keep state between runs.
         limit: A limit, or a list of up to five, that applies to the queue's runs across
             all processes, such as `Concurrency(50)` or `Rate(10, per=1)`.
-        fair_by: A selector for fair queueing, such as `"tenant"`, a payload field, or a
-            function of the payload. Each value with waiting runs gets an equal share of
-            the slots. Priority takes precedence over fairness.
+        fair_by: A selector for fair queueing, such as `"tenant"` for the run's tenant,
+            a payload field, or a function of the payload. Each value with waiting runs
+            gets an equal share of the slots. Priority takes precedence over fairness.
         weights: The relative share of each `fair_by` value, from 0.01 to 1,000. Values
             that are not listed have a weight of 1. Requires `fair_by`.
         external_jobs: The names of the jobs that may be published to this queue through

@@ -26,6 +26,14 @@ def test_limits_are_set_listed_and_cleared(cli: Cli) -> None:
         assert cli("limits", "set", "key", *options)[0] == 2
 
 
+def test_listed_key_never_wraps(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    key = "job=notifications:send-the-weekly-digest"
+    cli("limits", "set", key, "--concurrency", "3", "--rate", "600/m", "--reason", "The vendor asked us to slow down")
+    for width in (30, 80):
+        monkeypatch.setenv("COLUMNS", str(width))
+        assert key in cli("limits", "list")[1]
+
+
 @pytest.mark.long
 def test_tenant_is_paused_exported_and_purged(shell: Shell, cli: Cli) -> None:
     for tenant in ("acme", "other"):
