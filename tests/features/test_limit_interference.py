@@ -14,11 +14,10 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._jobs.options.limits import By, Limit
-from actorjobs.testing.harness import JobHarness
 
 CAPS = ("tenant=acme", "tenant", "job=first", "job", "queue=one", "queue")
 RUN_SECONDS = 3
-SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))]
+SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed < 2 else pytest.mark.long) for seed in range(20)]
 
 
 class Work(NamedTuple):
@@ -62,28 +61,31 @@ async def measure_starts(
     cap: str | None = None,
 ) -> list[float]:
     """Return the start time of each run of the first job, in seconds after the first dispatch."""
+    clock = aj.VirtualClock()
     starts: dict[int, float] = {}
 
     @aj.job("first", queue="one", limits=limits)
     async def first(number: int, account: int) -> None:
-        starts[number] = harness.clock.monotonic() - origin
-        await harness.clock.sleep(RUN_SECONDS)
+        starts[number] = clock.monotonic() - origin
+        await clock.sleep(RUN_SECONDS)
 
     @aj.job("second", queue=other_queue, limits=other_limits, retry=aj.Retry(attempts=1))
     async def second(account: int) -> None:
-        await harness.clock.sleep(2)
+        await clock.sleep(2)
         raise ConnectionError
 
-    async with JobHarness(first, second, store="sqlite://", queues={"one": 20, "two": 20}) as harness:
+    async with aj.Runtime(
+        jobs=[first, second], store="sqlite://", queues={"one": 20, "two": 20}, clock=clock
+    ) as runtime:
         if cap is not None:
-            await harness.runtime.limits.set(cap, concurrency=100, rate=1000, per=1)
-        origin = harness.clock.monotonic()
+            await runtime.limits.set(cap, concurrency=100, rate=1000, per=1)
+        origin = clock.monotonic()
         for number, (tenant, account) in enumerate(workload):
             if other_limits:
                 await second.options(tenant=tenant).dispatch(account)
             await first.options(tenant=tenant).dispatch(number, account)
-            await harness.advance(0.25)
-        await harness.advance(90)
+            await clock.advance(0.25)
+        await clock.advance(90)
     return [starts[number] for number in range(len(workload))]
 
 

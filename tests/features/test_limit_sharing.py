@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from typing import Annotated, Any
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import pytest
-from pydantic import Field
+from pydantic import BaseModel, Field
 
 import actorjobs as aj
-from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime
 
 numbers: list[int] = []
+clocks: list[aj.VirtualClock] = []
 
 
 @pytest.fixture(autouse=True)
@@ -25,28 +25,37 @@ def fresh() -> None:
 async def take_number(account: int = 1) -> None:
     """Take the next invoice number, which is correct only if no other run overlaps."""
     number = len(numbers) + 1
-    await aj.current_runtime().clock.sleep(1)
+    await clocks[0].sleep(1)
     numbers.append(number)
+
+
+def create_runtime(*jobs: Any, **options: Any) -> aj.Runtime:
+    clocks[:] = [aj.VirtualClock()]
+    return aj.Runtime(jobs=jobs, clock=clocks[0], **options)
+
+
+async def advance(seconds: float) -> None:
+    await clocks[0].advance(seconds)
 
 
 def define(name: str, *limits: Any) -> Any:
     return aj.job(name, limits=limits)(take_number)
 
 
-async def dispatch_all(harness: JobHarness, *jobs: Any) -> None:
+async def dispatch_all(runtime: aj.Runtime, *jobs: Any) -> None:
     for job in jobs:
-        async with harness.runtime.store.engine.begin() as connection:
+        async with runtime.store.engine.begin() as connection:
             await job.options(tx=connection, tenant="acme").dispatch()
-    await harness.advance(10)
+    await advance(10)
 
 
 @pytest.mark.parametrize("cap", ["tenant=acme", "tenant", "job=invoices:number", "queue=default"])
 @pytest.mark.parametrize("by", ["tenant", None])
 async def test_cap_does_not_lift_a_mutex(every_url: str, cap: str, by: str | None) -> None:
     job = define("invoices:number", aj.Concurrency(1, by=by))
-    async with JobHarness(job, store=every_url) as harness:
-        await harness.runtime.limits.set(cap, concurrency=5)
-        await dispatch_all(harness, *[job] * 3)
+    async with create_runtime(job, store=every_url) as runtime:
+        await runtime.limits.set(cap, concurrency=5)
+        await dispatch_all(runtime, *[job] * 3)
     assert numbers == [1, 2, 3]
 
 
@@ -70,12 +79,12 @@ async def test_cap_names_the_lower_limits_that_still_apply(sqlite_url: str, capl
 
 async def test_declared_limit_is_changed_by_its_listed_name(sqlite_url: str) -> None:
     job = define("invoices:number", aj.Concurrency(1, by="account"))
-    async with JobHarness(job, store=sqlite_url) as harness:
-        [limit] = await harness.runtime.limits.list()
+    async with create_runtime(job, store=sqlite_url) as runtime:
+        [limit] = await runtime.limits.list()
         with pytest.raises(aj.InvalidOption, match=f"Use one of these names: {limit.key}"):
-            await harness.runtime.limits.set("account", concurrency=2)
-        await harness.runtime.limits.set(limit.key, concurrency=2)
-        await dispatch_all(harness, job, job)
+            await runtime.limits.set("account", concurrency=2)
+        await runtime.limits.set(limit.key, concurrency=2)
+        await dispatch_all(runtime, job, job)
     assert numbers == [1, 1]
 
 
@@ -83,10 +92,10 @@ async def test_declared_limit_is_changed_by_its_listed_name(sqlite_url: str) -> 
     "other",
     [aj.Concurrency(1, by="account"), aj.Concurrency(1, by=["account"], key="ledger"), aj.Ordered(by="account")],
 )
-async def test_mutex_of_two_jobs_needs_a_key(make_runtime: MakeRuntime, other: Any) -> None:
+def test_mutex_of_two_jobs_needs_a_key(make_runtime: MakeRuntime, other: Any) -> None:
     jobs = define("old", aj.Concurrency(1, by="account")), define("new", other)
     with pytest.raises(aj.InvalidOption, match=r"pass key='\w+' to both limits.*key='\w+-1' and key='\w+-2'"):
-        await make_runtime(*jobs).client().__aenter__()
+        make_runtime(*jobs)
 
 
 @pytest.mark.parametrize(
@@ -102,12 +111,12 @@ async def test_mutex_of_two_jobs_needs_a_key(make_runtime: MakeRuntime, other: A
 )
 async def test_key_decides_whether_jobs_overlap(sqlite_url: str, first: Any, second: Any, expected: list[int]) -> None:
     jobs = define("old", first), define("new", second)
-    async with JobHarness(*jobs, store=sqlite_url) as harness:
-        await dispatch_all(harness, *jobs)
+    async with create_runtime(*jobs, store=sqlite_url) as runtime:
+        await dispatch_all(runtime, *jobs)
     assert numbers == expected
 
 
-async def test_shared_key_needs_the_same_limits_and_secrecy(make_runtime: MakeRuntime) -> None:
+def test_shared_key_needs_the_same_limits_and_secrecy(make_runtime: MakeRuntime) -> None:
     shared = aj.Concurrency(2, by="account", key="ledger")
 
     @aj.job("secret", limits=shared)
@@ -116,7 +125,7 @@ async def test_shared_key_needs_the_same_limits_and_secrecy(make_runtime: MakeRu
     throttled = define("throttled", shared, aj.Rate(5, per=1, by="account", key="ledger"))
     for job, message in ((secret, "secret everywhere or nowhere"), (throttled, "Declare the same limits on both")):
         with pytest.raises(aj.InvalidOption, match=message):
-            await make_runtime(define("plain", shared), job).client().__aenter__()
+            make_runtime(define("plain", shared), job)
 
 
 @pytest.mark.parametrize("key", ["tenant", "job", "queue"])
@@ -141,60 +150,65 @@ async def test_function_selects_a_field_named_tenant(sqlite_url: str) -> None:
 
     job = aj.job("invoices:number", limits=aj.Concurrency(1, by=tenant))(number_for)
     queues = {"default": aj.Queue(10, fair_by="tenant", limit=aj.Concurrency(5, by="tenant"))}
-    async with JobHarness(job, store=sqlite_url, queues=queues) as harness:
+    async with create_runtime(job, store=sqlite_url, queues=queues) as runtime:
         await asyncio.gather(job.dispatch("acme"), job.dispatch("acme"))
-        await harness.advance(10)
+        await advance(10)
     assert numbers == [1, 2]
 
 
-FIELDS = ("organization_id", "subscription_id", "payment_method_id", "billing_address_id", "customer_account_id")
+class Ids(BaseModel):
+    organization_id: UUID
+    subscription_id: UUID
+    payment_method_id: UUID
+    billing_address_id: UUID
+    customer_account_id: UUID
 
 
-async def settle(**ids: str) -> None:
+async def settle(ids: Ids) -> None:
     await take_number()
 
 
 @pytest.mark.parametrize("name", ["billing:settle", "billing." * 15 + "settle"], ids=["short", "long"])
 async def test_caps_and_five_uuid_limits_hold_together(every_url: str, name: str) -> None:
-    job = aj.job(name, limits=[aj.Concurrency(1, by=field) for field in FIELDS])(settle)
+    job = aj.job(name, limits=[aj.Concurrency(1, by=field) for field in Ids.model_fields])(settle)
     tenant = str(uuid4())
-    ids = {field: str(uuid4()) for field in FIELDS}
-    async with JobHarness(job, store=every_url, queues={"default": aj.Queue(10, fair_by="tenant")}) as harness:
-        limits = harness.runtime.limits
-        await job.options(tenant=tenant).dispatch(**ids)
-        await harness.advance(0.5)
+    ids = Ids(**{field: uuid4() for field in Ids.model_fields})
+    async with create_runtime(job, store=every_url, queues={"default": aj.Queue(10, fair_by="tenant")}) as runtime:
+        limits = runtime.limits
+        await job.options(tenant=tenant).dispatch(ids)
+        await advance(0.5)
         for cap in (f"job={name}", "queue=default", f"tenant={tenant}"):
             await limits.set(cap, concurrency=5)
-        await job.options(tenant=tenant).dispatch(**ids)
-        await harness.advance(5)
+        await job.options(tenant=tenant).dispatch(ids)
+        await advance(5)
         assert numbers == [1, 2]
 
         await limits.pause(f"tenant={tenant}")
-        await job.options(tenant=tenant).dispatch(**ids)
-        await harness.advance(5)
+        await job.options(tenant=tenant).dispatch(ids)
+        await advance(5)
         assert numbers == [1, 2]
         await limits.resume(f"tenant={tenant}")
-        await harness.advance(5)
+        await advance(5)
     assert numbers == [1, 2, 3]
 
 
-async def test_names_that_cannot_fit_are_refused_at_registration(make_runtime: MakeRuntime) -> None:
+def test_names_that_cannot_fit_are_refused_at_registration(make_runtime: MakeRuntime) -> None:
     def list_limits(prefix: str) -> list[aj.Concurrency]:
         return [aj.Concurrency(2, by="account", key=f"{prefix * 39}{number}") for number in range(5)]
 
     queues = {"default": aj.Queue(10, limit=list_limits("q"))}
     with pytest.raises(aj.InvalidOption, match="Give some of the limits a shorter key="):
-        await make_runtime(define("crowded", *list_limits("j")), queues=queues).client().__aenter__()
+        make_runtime(define("crowded", *list_limits("j")), queues=queues)
 
 
 async def test_key_needs_its_own_condition_for_erasure(sqlite_url: str) -> None:
     job = define("crm:sync", aj.Rate(5, per=60, by="account"), aj.Rate(9, per=60, by="account", key="crm"))
-    async with JobHarness(job, store=sqlite_url) as harness:
-        limits = harness.runtime.limits
+    async with create_runtime(job, store=sqlite_url) as runtime:
+        limits = runtime.limits
         for key in ("job@crm:sync/account=4242", "crm=4242"):
             await limits.pause(key)
         remaining = []
         for condition in ("payload.account=4242", "payload.crm=4242"):
-            await harness.runtime.privacy.erase([condition])
+            await runtime.privacy.erase(condition, confirm=True)
             remaining.append([limit.key for limit in await limits.list() if limit.is_set])
     assert remaining == [["crm=4242"], []]

@@ -291,6 +291,12 @@ class Tasks(TransactionTestCase):
             with pytest.raises(InvalidOption, match=advice):
                 job_options(**options)(add.func)
 
+    def test_tenant_selector_is_rejected_beside_a_parameter_of_that_name(self) -> None:
+        def number(tenant: str) -> None: ...
+
+        with pytest.raises(InvalidOption, match="by='tenant' means the run's tenant"):
+            job_options(limits=aj.Concurrency(1, by="tenant"))(number)
+
     def test_task_can_be_scheduled(self) -> None:
         schedule = aj.Schedule("sums", job=add.using(priority=100), payload={"a": 1, "b": 2}, every=3600)
         [accepted] = runtime._submit_many_sync(

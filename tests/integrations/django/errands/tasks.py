@@ -82,7 +82,10 @@ def reindex(index: str = "orders", region: str = "eu", is_full: bool = False) ->
 
 
 @task
-@job_options(limits=aj.Rate(1, per=86400, by="customer_id"), plaintext_fields=["customer_id"])
+@job_options(
+    limits=[aj.Rate(1, per=86400, by="customer_id"), aj.Concurrency(2, by="customer_id")],
+    plaintext_fields=["customer_id"],
+)
 def bill(customer_id: int) -> None: ...
 
 

@@ -118,7 +118,7 @@ def _mysql_types(dialect: sa.Dialect) -> _Types:
     from sqlalchemy.dialects import mysql
 
     collation = "utf8mb4_nopad_bin" if getattr(dialect, "is_mariadb", False) else "utf8mb4_0900_bin"
-    options = {"engine": "InnoDB", "charset": "utf8mb4", "row_format": "CAP_NAMES"}
+    options = {"engine": "InnoDB", "charset": "utf8mb4", "row_format": "DYNAMIC"}
     return _Types(
         string=lambda length: mysql.VARCHAR(length, charset="utf8mb4", collation=collation),
         binary=sa.BINARY,
