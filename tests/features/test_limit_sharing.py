@@ -150,7 +150,7 @@ async def test_function_selects_a_field_named_tenant(sqlite_url: str) -> None:
 
     job = aj.job("invoices:number", limits=aj.Concurrency(1, by=tenant))(number_for)
     queues = {"default": aj.Queue(10, fair_by="tenant", limit=aj.Concurrency(5, by="tenant"))}
-    async with create_runtime(job, store=sqlite_url, queues=queues) as runtime:
+    async with create_runtime(job, store=sqlite_url, queues=queues):
         await asyncio.gather(job.dispatch("acme"), job.dispatch("acme"))
         await advance(10)
     assert numbers == [1, 2]
