@@ -1,6 +1,6 @@
 """Generate limits without `key=`, and check that nothing else can change or exceed them.
 
-Each seed performs one workload on a virtual clock: alone, beside a second job that has
+Each seed performs one workload on a virtual clock: alone, with a second job that has
 limits of its own, and under an operator's cap that it never reaches.
 """
 
@@ -113,8 +113,10 @@ async def test_limits_without_a_key_do_not_interfere(seed: int) -> None:
         other_limits = draw_limits(rng)
 
     alone = await measure_starts(limits, workload)
-    beside = await measure_starts(limits, workload, other_limits=other_limits, other_queue=rng.choice(["one", "two"]))
+    with_other = await measure_starts(
+        limits, workload, other_limits=other_limits, other_queue=rng.choice(["one", "two"])
+    )
     capped = await measure_starts(limits, workload, cap=rng.choice(CAPS))
-    for starts in (alone, beside, capped):
+    for starts in (alone, with_other, capped):
         assert_within_limits(limits, workload, starts)
         assert starts == pytest.approx(alone, abs=0.2)

@@ -139,7 +139,7 @@ async def number_for(tenant: str) -> None:
 
 
 @pytest.mark.parametrize("limit", [aj.Concurrency(1, by="tenant"), aj.Ordered(by=("tenant",))])
-def test_tenant_selector_is_refused_beside_a_field_of_that_name(limit: Any) -> None:
+def test_tenant_selector_is_refused_with_a_field_of_that_name(limit: Any) -> None:
     with pytest.raises(aj.InvalidOption, match=r"To limit by the run's tenant, .* To limit by the field"):
         aj.job("invoices:number", limits=limit)(number_for)
 

@@ -291,7 +291,7 @@ class Tasks(TransactionTestCase):
             with pytest.raises(InvalidOption, match=advice):
                 job_options(**options)(add.func)
 
-    def test_tenant_selector_is_rejected_beside_a_parameter_of_that_name(self) -> None:
+    def test_tenant_selector_is_rejected_with_a_parameter_of_that_name(self) -> None:
         def number(tenant: str) -> None: ...
 
         with pytest.raises(InvalidOption, match="by='tenant' means the run's tenant"):
