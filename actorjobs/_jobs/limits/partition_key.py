@@ -194,8 +194,8 @@ class PartitionKey(NamedTuple):
     def end_of(self, key: str) -> str:
         """Return a bound past the partitions that equal this one up to a limit key."""
         count = self.limit_keys.index(key) + 1
-        parts = self._replace(limit_keys=self.limit_keys[:count])._list_parts()
-        while parts[-1].startswith((_ORDERED, _COST, _CHUNK)):
+        parts = self._replace(limit_keys=self.limit_keys[:count], chunk_key=None)._list_parts()
+        while parts[-1].startswith((_ORDERED, _COST)):
             parts.pop()
         return SEPARATOR.join(parts) + chr(ord(SEPARATOR) + 1)
 
@@ -242,7 +242,7 @@ def name_own_limit(kind: str, owner: str, selector: str) -> str:
     limit key by its field.
     """
     if len(owner) > MAX_VALUE_LENGTH:  # The end of a dotted path is its most telling part.
-        digest = digest_value(owner).replace("#", "@")[:9]
+        digest = "@" + digest_value(owner).removeprefix("#")[:8]
         owner = owner[len(digest) - MAX_VALUE_LENGTH :] + digest
     return f"{kind}@{owner}/{selector}" if selector else f"{kind}@{owner}"
 
