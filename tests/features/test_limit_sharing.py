@@ -77,6 +77,23 @@ async def test_cap_names_the_lower_limits_that_still_apply(sqlite_url: str, capl
     assert "queue@default (4 concurrent) still applies" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("limit", "key"),
+    [(aj.Rate(5, by="tenant"), "job@sync/tenant=acme"), (aj.Ordered(by="tenant"), "per-tenant=acme")],
+)
+async def test_policy_and_audit_log_see_the_tenant_of_an_override(sqlite_url: str, limit: Any, key: str) -> None:
+    class ProtectGlobex:
+        def allows(self, access: aj.Access) -> bool:
+            return access.tenant != "globex"
+
+    async with create_runtime(define("sync", limit), store=sqlite_url, policy=ProtectGlobex()) as runtime:
+        with pytest.raises(aj.PolicyDenied):
+            await runtime.limits.pause(key.replace("acme", "globex"))
+        await runtime.limits.pause(key)
+        [entry] = await runtime.audit.list(action="pause")
+    assert (entry.target, entry.tenant) == (f"limit {key}", "acme")
+
+
 async def test_declared_limit_is_changed_by_its_listed_name(sqlite_url: str) -> None:
     job = define("invoices:number", aj.Concurrency(1, by="account"))
     async with create_runtime(job, store=sqlite_url) as runtime:
@@ -96,6 +113,12 @@ def test_mutex_of_two_jobs_needs_a_key(make_runtime: MakeRuntime, other: Any) ->
     jobs = define("old", aj.Concurrency(1, by="account")), define("new", other)
     with pytest.raises(aj.InvalidOption, match=r"pass key='\w+' to both limits.*key='\w+-1' and key='\w+-2'"):
         make_runtime(*jobs)
+
+
+def test_mutex_advice_includes_the_order_of_the_fields(make_runtime: MakeRuntime) -> None:
+    fields = ("tenant", "account")
+    with pytest.raises(aj.InvalidOption, match="to both limits, and list their fields in the same order"):
+        make_runtime(define("old", aj.Concurrency(1, by=fields)), define("new", aj.Concurrency(1, by=fields[::-1])))
 
 
 @pytest.mark.parametrize(
@@ -192,12 +215,38 @@ async def test_caps_and_five_uuid_limits_hold_together(every_url: str, name: str
     assert numbers == [1, 2, 3]
 
 
+async def test_value_has_one_key_however_long_the_other_keys_are(every_url: str) -> None:
+    shared = aj.Concurrency(1, by="customer_account_id", key="customer")
+    own = [aj.Concurrency(1, by=field) for field in list(Ids.model_fields)[:4]]
+    crowded = aj.job("billing:settle", limits=[shared, *own])(settle)
+    simple = aj.job("billing:refund", limits=shared)(settle)
+    queue = aj.Queue(10, fair_by="tenant", limit=[aj.Rate(99, by="tenant"), aj.Rate(99, by="organization_id")])
+
+    def draw_ids(**fixed: UUID) -> Ids:
+        return Ids(**{field: uuid4() for field in Ids.model_fields} | fixed)
+
+    async with create_runtime(crowded, simple, store=every_url, queues={"default": queue}) as runtime:
+        value = uuid4()
+        for job in (crowded, simple):
+            await job.options(tenant=uuid4()).dispatch(draw_ids(customer_account_id=value))
+        await advance(5)
+        for tenant in (None, uuid4()):
+            await crowded.options(tenant=tenant).dispatch(draw_ids(subscription_id=value))
+        await advance(5)
+        assert numbers == [1, 2, 3, 4]
+
+        await runtime.limits.pause(f"job@billing:settle/subscription_id={value}")
+        await crowded.dispatch(draw_ids(subscription_id=value))
+        await advance(5)
+    assert numbers == [1, 2, 3, 4]
+
+
 def test_names_that_cannot_fit_are_refused_at_registration(make_runtime: MakeRuntime) -> None:
     def list_limits(prefix: str) -> list[aj.Concurrency]:
         return [aj.Concurrency(2, by="account", key=f"{prefix * 39}{number}") for number in range(5)]
 
     queues = {"default": aj.Queue(10, limit=list_limits("q"))}
-    with pytest.raises(aj.InvalidOption, match="Give some of the limits a shorter key="):
+    with pytest.raises(aj.InvalidOption, match="too long to store together"):
         make_runtime(define("crowded", *list_limits("j")), queues=queues)
 
 

@@ -22,11 +22,11 @@ _UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 _COLUMNS = (
     Column("key"),  # Operators copy it into other commands, so it is never truncated.
     Column("limit", min_width=24),
-    Column("running", rank=2),
-    Column("waiting", rank=1),
-    Column("next start", rank=3),
-    Column("overridden", rank=4),
-    Column("reason", min_width=12, rank=5),
+    Column("running"),
+    Column("waiting"),
+    Column("next start", rank=1),
+    Column("overridden", rank=2),
+    Column("reason", min_width=12, rank=3),
 )
 
 Key = Annotated[

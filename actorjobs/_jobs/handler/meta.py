@@ -1,6 +1,6 @@
 """The read-only containers of `ctx.meta`.
 
-They subclass `dict` and `list`, so that every serializer accepts them. Their copies,
+They subclass `dict` and `list`, so that JSON serializers accept them. Their copies,
 pickles, and Pydantic schemas are those of the plain types. A schema is needed because an
 undeclared step result or message is encoded according to its class.
 """

@@ -31,7 +31,7 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from actorjobs._jobs.options.limits import CAP_NAMES, MAX_RATE, MAX_VALUE_LENGTH
+from actorjobs._jobs.options.limits import CAP_NAMES, MAX_RATE, MAX_VALUE_LENGTH, name_order
 from actorjobs._support.validation import normalize_name
 from actorjobs.errors import InvalidOption
 
@@ -120,36 +120,55 @@ class PartitionKey(NamedTuple):
         )
 
     def format(self) -> str:
-        """Return the stored form, with digests for long values if it would not fit the column.
+        """Return the stored form, with digests for long values if it might not fit the column.
 
         Raises:
             InvalidOption: The form is too long even with digests.
         """
-        text = SEPARATOR.join(self._list_parts())
-        # Always leave room for every cap. Otherwise, setting one would change the other keys.
-        caps = sum(len(SEPARATOR + key) for key in self.limit_keys if limit_name(key) in CAP_NAMES)
-        if len(text) - caps > _MAX_LENGTH - _CAPS_LENGTH:
-            text = SEPARATOR.join(self._shorten()._list_parts())
-        if len(text) > _MAX_LENGTH:
-            names = ", ".join(name for name in map(limit_name, self.limit_keys) if name not in CAP_NAMES)
-            raise InvalidOption(
-                f"The names of a run's limits are too long to store together: {names}. "
-                "Give some of the limits a shorter key=, or remove one."
-            )
+        key = self._shorten_job_keys()
+        text = key._join()
+        if len(text) > _MAX_LENGTH:  # Registration rules this out, unless a dispatch chooses another queue.
+            key = key._shorten("")
+            key.check_length()
+            text = key._join()
         return PARKED + text if self.is_parked else text
 
-    def _shorten(self) -> PartitionKey:
+    def check_length(self) -> None:
+        """Raise `InvalidOption` unless the stored form fits without shortening a key that other jobs may have."""
+        if len(self._shorten_job_keys()._join()) > _MAX_LENGTH:
+            names = ", ".join(name for name in map(limit_name, self.limit_keys) if name not in CAP_NAMES)
+            raise InvalidOption(
+                f"The keys of these limits are too long to store together: {names}. "
+                "Use shorter names, or remove one of the limits with by=."
+            )
+
+    def _shorten_job_keys(self) -> PartitionKey:
+        """Return a copy with the job's own keys shortened, if any run of the job could need that.
+
+        The decision depends neither on the values nor on the caps. Otherwise, one value
+        would have two keys, and each would allow a run.
+        """
+        if len(self.limit_keys) <= 1:
+            return self
+        declared = tuple(key for key in self.limit_keys if limit_name(key) not in CAP_NAMES)
+        values = [value for value in (self.fairness_key, *map(limit_value, declared)) if value is not None]
+        unused = sum(MAX_VALUE_LENGTH - len(value) for value in values)
+        longest = len(self._replace(limit_keys=declared)._join()) + unused + _CAPS_LENGTH
+        return self._shorten("job@") if longest > _MAX_LENGTH else self
+
+    def _shorten(self, prefix: str) -> PartitionKey:
+        """Shorten the keys that start with a prefix, except the order key."""
+
         def shorten(key: str) -> str:
-            name, _, value = key.partition("=")
-            # A cap or an order must have the same key in every partition.
-            if len(value) <= _DIGEST_LENGTH or name in CAP_NAMES or key == self.ordered_by:
-                return key
-            return limit_key(name, digest_value(value))
+            return shorten_key(key) if key.startswith(prefix) and key != self.ordered_by else key
 
         return self._replace(
             limit_keys=tuple(map(shorten, self.limit_keys)),
             weighted=tuple((shorten(key), digest) for key, digest in self.weighted),
         )
+
+    def _join(self) -> str:
+        return SEPARATOR.join(self._list_parts())
 
     def _list_parts(self) -> list[str]:
         head = str(9 - self.priority)
@@ -235,6 +254,12 @@ def limit_key(name: str, value: object) -> str:
     return f"{name}={format_value(value)}"
 
 
+def shorten_key(key: str) -> str:
+    """Replace a limit key's value with a digest if that is shorter. An operator's cap stays whole."""
+    name, _, value = key.partition("=")
+    return key if len(value) <= _DIGEST_LENGTH or name in CAP_NAMES else limit_key(name, digest_value(value))
+
+
 def name_own_limit(kind: str, owner: str, selector: str) -> str:
     """Return the name of a limit that has no `key=`, as in `job@crm:sync/customer_id`.
 
@@ -259,6 +284,12 @@ def limit_subject(key: str) -> tuple[str, str]:
     if is_own:
         return kind, owner.partition("/")[0]
     return kind, limit_value(key) or ""
+
+
+def limit_tenant(key: str) -> str | None:
+    """Return the tenant of a cap, or of a key that a limit with `by="tenant"` and no `key=` has."""
+    selector = limit_name(key).removeprefix(f"{_read_owner(key)}/")
+    return limit_value(key) if selector in ("tenant", name_order("tenant")) else None
 
 
 def limit_name(key: str) -> str:

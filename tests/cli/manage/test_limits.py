@@ -31,7 +31,8 @@ def test_listed_key_never_wraps(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> No
     cli("limits", "set", key, "--concurrency", "3", "--rate", "600/m", "--reason", "The vendor asked us to slow down")
     for width in (30, 80):
         monkeypatch.setenv("COLUMNS", str(width))
-        assert key in cli("limits", "list")[1]
+        output = cli("limits", "list")[1]
+        assert (key in output, "waiting" in output) == (True, True)
 
 
 @pytest.mark.long

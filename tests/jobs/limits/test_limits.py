@@ -135,7 +135,7 @@ def test_rejects_conflicting_limits_for_one_key() -> None:
     async def second() -> None: ...
 
     registry = Registry({})
-    with pytest.raises(InvalidOption, match=r"'api' of job .* has conflicting limits \(10 per 1 s; 20 per 1 s\)"):
+    with pytest.raises(InvalidOption, match=r"'api' has conflicting limits on job .* \(10 per 1 s; 20 per 1 s\)"):
         registry.add([first, second])
 
 
