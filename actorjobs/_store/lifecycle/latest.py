@@ -32,7 +32,7 @@ def _build_position(table: FromClause) -> dict[str, ColumnElement[Any]]:
     }
 
 
-def _select_newer(condition: ColumnElement[bool]) -> Select[Any]:
+def _select_newer(condition: ColumnElement[bool]) -> Select[Any, Any]:
     """Select the ID of each run, and that of the last run with a newer payload that meets a condition."""
     newer = select(_newer.c.id).where(
         _newer.c.latest_key == runs.c.latest_key,

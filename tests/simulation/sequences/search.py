@@ -137,9 +137,9 @@ class _Search:
     async def _recover(self, state: State) -> frozenset[str]:
         """End the outage, retry all dead letters, and return the violations."""
         rounds = self._application.bulk_retries
-        # A postponed or queued parent fails only when it resumes, so the first bulk retry can't select it.
+        # A parent fails only when it resumes, and until then the first bulk retry can't select it.
         parent_ids = {run.parent for run in state.runs if run.state == "dead_lettered"}
-        if any((run.is_delayed or run.state == "queued") and run.id in parent_ids for run in state.runs):
+        if any(run.has_due_time and run.id in parent_ids for run in state.runs):
             rounds += 1
         for _ in range(rounds):
             if any(run.state == "dead_lettered" and not run.is_superseded for run in state.runs):

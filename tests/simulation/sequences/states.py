@@ -46,6 +46,7 @@ class Run:
     parent: str | None
     payload: dict[str, Any]
     is_superseded: bool
+    has_due_time: bool
     is_delayed: bool
 
     @property
@@ -76,9 +77,12 @@ def read_runs(world: World) -> list[Run]:
         payload = json.loads(text)
         item = payload.get("item") or get_tick_item(json.loads(meta))
         label = _label(world, run_id, item)
-        is_delayed = state not in FINISHED and to_micros(world.facts.now) < due < to_micros(BLOCKED_UNTIL)
+        has_due_time = state not in FINISHED and due < to_micros(BLOCKED_UNTIL)
+        is_delayed = has_due_time and due > to_micros(world.facts.now)
         if job != "catch":
-            runs.append(Run(run_id, label, item, job, state, parent, payload, successor is not None, is_delayed))
+            runs.append(
+                Run(run_id, label, item, job, state, parent, payload, successor is not None, has_due_time, is_delayed)
+            )
     return runs
 
 
