@@ -132,6 +132,7 @@ RUN_INDEXES = {
     "actorjobs_runs_ended": ["namespace", "batch", "retention", "state", "finished_at"],
     "actorjobs_runs_expiring": ["namespace", "state", "expires_at"],
     "actorjobs_runs_key": ["namespace", "idempotency_key", "tenant", "job"],
+    "actorjobs_runs_latest": ["latest_key", "inserted_at"],
     "actorjobs_runs_listed": ["namespace", "state", "id", "error_group"],
     "actorjobs_runs_order": [
         *("namespace", "order_key", "finished_at"),
