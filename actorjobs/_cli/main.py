@@ -34,10 +34,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     args = list(sys.argv[1:] if arguments is None else arguments)
     # The option is needed for errors that occur before it is parsed, or that prevent parsing it.
     as_json = "--json" in takewhile(lambda argument: argument != "--", args)
+    owns_process = arguments is None
+    if owns_process and args[:1] == ["worker"]:  # This must precede the slow imports.
+        platform.exit_on_sigterm_as_pid_1()
     try:
         from actorjobs._cli.app import app
 
-        owns_process = arguments is None
         if owns_process:
             platform.configure_output()
         with checked_stdout():

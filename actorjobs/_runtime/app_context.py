@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, nullcontext
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, cast
@@ -63,14 +63,28 @@ class AppContext:
             context.run(variable.set, value)
         return context
 
-    async def start(self) -> None:
-        """Enter the context manager, propagating its exceptions."""
+    async def start(self, wait_for_grace: Callable[[], Coroutine[Any, Any, object]] | None = None) -> None:
+        """Enter the context manager, propagating its exceptions.
+
+        If this call is canceled, the context manager is canceled too, unless it has been
+        entered by the time `wait_for_grace` returns. In either case, call `stop`.
+
+        Raises:
+            asyncio.CancelledError: This call was canceled.
+        """
         entered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._task = task = start_task(self._hold_open(entered), name="app context", context=copy_context())
         try:
             await asyncio.wait({task, entered}, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
-            task.cancel()  # `stop` waits for the task to finish.
+            try:
+                if wait_for_grace is not None:
+                    grace = start_task(wait_for_grace())
+                    await asyncio.wait({task, entered, grace}, return_when=asyncio.FIRST_COMPLETED)
+                    grace.cancel()
+            finally:
+                if not entered.done():
+                    task.cancel()  # `stop` waits for the task to finish.
             raise
         if not entered.done():
             self._task = None

@@ -19,9 +19,9 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent import futures
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -354,6 +354,51 @@ def on_stop_signal(callback: Callable[[], object]) -> None:
         except NotImplementedError:
             if signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, handle)
+
+
+@contextmanager
+def watch_stop_signals(callback: Callable[[], object]) -> Generator[None]:
+    """Call `callback` in a thread for each stop signal, even if the loop is blocked.
+
+    Call `on_stop_signal` first. Its callback still runs. On Windows, this has no effect.
+    """
+    if not IS_POSIX:
+        yield
+        return
+
+    def relay() -> None:
+        while numbers := reader.recv(64):
+            os.write(loop_fd, numbers)
+            if any(number in STOP_SIGNALS for number in numbers):
+                callback()
+
+    # A signal handler would not run while a C library blocks the main thread.
+    reader, writer = socket.socketpair()
+    with reader, writer:
+        writer.setblocking(False)
+        loop_fd = signal.set_wakeup_fd(writer.fileno())
+        thread = threading.Thread(target=relay, daemon=True, name="signal-watch")
+        thread.start()
+        try:
+            yield
+        finally:
+            signal.set_wakeup_fd(loop_fd)
+            writer.shutdown(socket.SHUT_WR)  # Closing is not enough if a fork has inherited the socket.
+            thread.join()
+
+
+def exit_on_sigterm_as_pid_1() -> None:
+    """Emulate the default action of SIGTERM in a container's first process.
+
+    Linux discards a signal for which that process has no handler.
+    """
+
+    def handle(number: int, _frame: object) -> None:
+        os._exit(128 + number)
+
+    if os.getpid() == 1:
+        signal.signal(signal.SIGTERM, handle)
+        reset_sigterm_in_forks(lambda: signal.getsignal(signal.SIGTERM) is handle)
 
 
 @cache

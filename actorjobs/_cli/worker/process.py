@@ -52,9 +52,11 @@ logger = logging.getLogger("actorjobs.worker")
 T = TypeVar("T")
 
 EXIT_FORCED = 3
-"""The exit status after a second signal has cut the graceful shutdown short."""
+"""The exit status after a second signal, or if the startup could not be canceled."""
 
 FORCE_STOP_TIMEOUT = 8.0
+STARTUP_CLEANUP_TIMEOUT = 5.0
+"""The seconds after the grace period for which a canceled startup may delay the exit."""
 EXIT_TIMEOUT = 0.5
 GC_THRESHOLD = 10_000
 """The number of allocations that triggers a young-generation garbage collection."""
@@ -270,6 +272,7 @@ class _WorkerProcess:
         self._telemetry = telemetry
         self._is_signaled = False
         self._is_forced = False
+        self._opening_task: asyncio.Task[Any] | None = None
         self._is_started = False
         self._is_draining = False
         self._notifier = notifier
@@ -284,7 +287,8 @@ class _WorkerProcess:
         if self._options.time_limit is not None:
             asyncio.get_running_loop().call_later(self._options.time_limit, self._on_time_limit)
         async with self._notifier, health_server(self._options.health_port, self._is_ready):
-            await self._runtime.open(only=self._options.queues, worker_process=True)
+            if not await self._open_runtime():
+                return await self._abort_startup()
             if os.isatty(0):
                 get_session(self._runtime).services.events.subscribe(interrupt_restorer)
             enable_loggers()  # The application's context may have configured logging.
@@ -313,6 +317,45 @@ class _WorkerProcess:
             await _exit_if_stuck(status)
             return status
 
+    async def _open_runtime(self) -> bool:
+        """Open the runtime, or return `False` if the process must stop first."""
+        if self._stop.is_set():
+            return False
+        task = self._opening_task = asyncio.current_task()
+        try:
+            with platform.watch_stop_signals(self._set_startup_deadline):
+                await self._runtime.open(only=self._options.queues, worker_process=True)
+        except asyncio.CancelledError:
+            if task is None or not self._stop.is_set():
+                raise
+            task.uncancel()
+            return False
+        finally:
+            self._opening_task = None
+        return True
+
+    async def _abort_startup(self) -> int:
+        async with self._telemetry:
+            logger.info("Worker stopped during startup")
+        status = EXIT_FORCED if self._is_forced else 0
+        await _exit_if_stuck(status)
+        return status
+
+    def _set_startup_deadline(self) -> None:
+        """Exit after the grace period if the startup blocks the loop or ignores cancellation.
+
+        This can be called from any thread.
+        """
+
+        def exit_if_starting() -> None:
+            if not self._is_started:
+                logger.error("The startup could not be canceled, probably because Runtime(context=...) blocks; exiting")
+                _exit_now(EXIT_FORCED)
+
+        timer = threading.Timer(self._grace + STARTUP_CLEANUP_TIMEOUT, exit_if_starting)
+        timer.daemon = True
+        timer.start()
+
     def _is_ready(self) -> bool:
         return self._is_started and not self._is_draining and self._is_healthy()
 
@@ -336,15 +379,23 @@ class _WorkerProcess:
                 self._lease.drain(is_over_memory=True)
             if FORCE_STOP in data:
                 loop.call_soon_threadsafe(self._force_stop)
-        loop.call_soon_threadsafe(self._stop.set)
+        self._set_startup_deadline()
+        loop.call_soon_threadsafe(self._request_stop)
+
+    def _request_stop(self) -> None:
+        # Cancel only once, because a second cancellation would interrupt the cleanup.
+        if self._opening_task is not None and not self._stop.is_set():
+            self._opening_task.cancel()
+            self._set_startup_deadline()
+        self._stop.set()
 
     def _on_time_limit(self) -> None:
         if not self._stop.is_set() and not self._is_draining:
             logger.info("Time limit reached; shutting down: grace period is %g s", self._grace)
-            self._stop.set()
+            self._request_stop()
 
     def _on_signal(self, *, has_parent: bool) -> None:
-        self._stop.set()
+        self._request_stop()
         if not self._is_signaled:
             self._is_signaled = True
             logger.info("Shutting down: grace period is %g s; signal again to skip it", self._grace)
@@ -353,7 +404,7 @@ class _WorkerProcess:
 
     def _force_stop(self) -> None:
         self._is_forced = True
-        self._stop.set()
+        self._request_stop()
         self._runtime.force_stop()
         # Releasing runs takes milliseconds. If it hangs, they are rescued when the lease expires.
         timer = threading.Timer(FORCE_STOP_TIMEOUT, _exit_now, (EXIT_FORCED,))

@@ -1,0 +1,138 @@
+"""Stop a worker that is still importing its application or entering its context."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.cli.conftest import Cli, Shell, wait_until_stopping
+from tests.cli.test_cli import wait_for
+from tests.support.processes import children_of, is_alive
+
+pytestmark = pytest.mark.slow
+
+APP = """
+import asyncio, ctypes, os, pathlib
+from contextlib import asynccontextmanager
+import actorjobs as aj
+
+def record(event):
+    with open("events", "a") as file:
+        print(event, file=file)
+
+class Mailer(aj.Actor):
+    async def on_start(self):
+        record("actor started")
+
+@aj.job("mail", queue="mail")
+async def mail() -> None:
+    record("performed")
+
+@asynccontextmanager
+async def services():
+    record("waiting")
+    try:
+        while not os.path.exists("ready"):
+            if os.environ.get("BLOCK"):
+                ctypes.CDLL(None).system(b"sleep 600")  # Python's signal handlers do not run during this call.
+            await asyncio.sleep(0.01)
+    except asyncio.CancelledError:
+        record("canceled")
+        raise
+    yield
+    await asyncio.sleep(0)
+    record("exited")
+
+runtime = aj.Runtime(jobs=[mail], queues={"mail": aj.Queue(1, actor=Mailer)}, context=services)
+"""
+
+IMPORTING_APP = """
+import os, signal, time
+
+if os.fork() == 0:
+    print(repr(signal.getsignal(signal.SIGTERM)), flush=True)
+    os._exit(0)
+time.sleep(600)
+"""
+
+AS_PID_1 = ("unshare", "--map-root-user", "--pid", "--kill-child")
+
+
+@pytest.fixture
+def events(shell: Shell, empty_store: None) -> Path:
+    """Write the application, and return the file in which it records its events."""
+    (shell.directory / "shop.py").write_text(APP)
+    path = shell.directory / "events"
+    path.touch()
+    return path
+
+
+def test_pid_1_exits_on_sigterm_during_imports(shell: Shell) -> None:
+    if shutil.which("unshare") is None or subprocess.run([*AS_PID_1, "true"], check=False).returncode:
+        pytest.skip("This user cannot create a PID namespace.")
+    (shell.directory / "shop.py").write_text(IMPORTING_APP)
+    command = [*AS_PID_1, *shell.command("worker")]
+    with subprocess.Popen(
+        command, cwd=shell.directory, env=shell.environment, stdout=subprocess.PIPE, text=True
+    ) as unshare:
+        try:
+            assert unshare.stdout is not None
+            assert unshare.stdout.readline().strip() == repr(signal.SIG_DFL)  # A fork does not inherit the handler.
+            [worker] = children_of(unshare.pid)
+            os.kill(worker, signal.SIGTERM)
+            assert unshare.wait(60) == 128 + signal.SIGTERM
+        finally:
+            unshare.kill()
+
+
+def test_context_that_is_ready_within_the_grace_period_starts_nothing(shell: Shell, cli: Cli, events: Path) -> None:
+    run = cli.json("dispatch", "mail", "{}")
+    worker = shell.start("worker", ACTORJOBS_GRACE="600")
+    wait_for(events.read_text)
+    worker.terminate()
+    wait_until_stopping(worker)
+    (shell.directory / "ready").touch()
+    assert worker.wait(60) == 0
+    assert events.read_text().splitlines() == ["waiting", "exited"]
+    assert cli.json("runs", "show", run["id"])["run"]["attempt"] == 0
+
+
+@pytest.mark.parametrize("processes", [1, 2])
+def test_waiting_context_is_canceled_after_the_grace_period(shell: Shell, events: Path, processes: int) -> None:
+    worker = shell.start("worker", f"--processes={processes}", ACTORJOBS_GRACE="0.1")
+    wait_for(lambda: events.read_text().count("waiting") == processes)
+    worker.terminate()
+    assert worker.wait(60) == 0
+    assert events.read_text().count("canceled") == processes
+
+
+def test_second_signal_cancels_a_waiting_context(shell: Shell, events: Path) -> None:
+    worker = shell.start("worker", ACTORJOBS_GRACE="600")
+    wait_for(events.read_text)
+    worker.terminate()
+    wait_until_stopping(worker)
+    worker.terminate()
+    assert worker.wait(60) == 3
+    assert events.read_text().splitlines() == ["waiting", "canceled"]
+
+
+def test_blocking_context_does_not_prevent_the_exit(shell: Shell, events: Path) -> None:
+    worker = shell.start("worker", ACTORJOBS_GRACE="0.1", BLOCK="1")
+    wait_for(lambda: events.read_text() and children_of(worker.pid))
+    worker.terminate()
+    assert worker.wait(60) == 3
+
+
+@pytest.mark.parametrize("block", ["", "1"], ids=["waiting", "blocking"])
+def test_starting_workers_exit_if_their_supervisor_is_killed(shell: Shell, events: Path, block: str) -> None:
+    supervisor = shell.start("worker", "--processes=2", ACTORJOBS_GRACE="0.1", BLOCK=block)
+    wait_for(lambda: events.read_text().count("waiting") == 2)
+    workers = children_of(supervisor.pid)
+    assert len(workers) == 2
+    supervisor.kill()
+    wait_for(lambda: not any(map(is_alive, workers)))
