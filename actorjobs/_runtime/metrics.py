@@ -27,6 +27,7 @@ from actorjobs.telemetry._conventions import Destination
 from actorjobs.telemetry._metrics import catalog as metrics
 from actorjobs.telemetry._metrics.instruments import Meters, Reading, Values
 from actorjobs.telemetry._metrics.runs import RunMetrics
+from actorjobs.telemetry._tracing.propagation import call_in_sampled_span
 
 if TYPE_CHECKING:
     from actorjobs._worker.worker import Worker
@@ -134,11 +135,11 @@ class RuntimeMetrics(Subscriber):
         error = asyncio.CancelledError() if settled.cancelled() else settled.exception()
         self.runs.record_commit(queue, time.perf_counter() - started_at, error)
 
-    def started(self, claim: Claim) -> None:
-        self.runs.record_start(claim)
+    def started(self, claim: Claim, traceparent: str | None) -> None:
+        call_in_sampled_span(traceparent, self.runs.record_start, claim)
 
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
-        self.runs.record_settlement(settlement, state)
+        call_in_sampled_span(settlement.traceparent, self.runs.record_settlement, settlement, state)
 
     def changed(self, change: Observation) -> None:
         self.runs.record_change(change)

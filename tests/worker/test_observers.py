@@ -326,7 +326,7 @@ async def test_attempts_are_observed_with_their_run_state_and_redacted_error(clo
     claim = row_to_claim("a", tenant="acme", batch="import", attempt=2)
     error = ErrorInfo(name="ValueError", message="Rejected password=" + "hunter2")
     observers = Observers([seen.append], clock)
-    observers.started(claim)
+    observers.started(claim, None)
     observers.settled(ending(claim, Outcome.FAILED, error=error, seconds=1.5), aj.RunState.RETRYING)
     observers.settled(ending(claim), None)
     await observers.close()

@@ -7,11 +7,11 @@ from a worker to its child processes.
 from __future__ import annotations
 
 import logging
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from functools import cache
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVarTuple
 
 from opentelemetry import baggage, context, trace
 from opentelemetry.baggage.propagation import W3CBaggagePropagator
@@ -29,6 +29,8 @@ from actorjobs._model.run import PLACEHOLDER_SPAN_ID
 from actorjobs.telemetry import _conventions as names
 
 logger = logging.getLogger("actorjobs.telemetry")
+
+Args = TypeVarTuple("Args")
 
 W3C: Final = CompositePropagator([TraceContextTextMapPropagator(), W3CBaggagePropagator()])
 
@@ -139,6 +141,19 @@ def attach_context(headers: Mapping[str, str]) -> None:
     context.attach(_build_context(parent, headers.get("baggage")))
     depth, _, job = headers.get(_LINEAGE_HEADER, "").partition(" ")
     lineage.set(Lineage(job, int(depth)) if job else None)
+
+
+def call_in_sampled_span(traceparent: str | None, function: Callable[[*Args], None], *args: *Args) -> None:
+    """Call a function with the span as the current span, if the span is sampled.
+
+    The SDK takes the exemplar of a measurement from the current span.
+    """
+    if traceparent is None or not int(traceparent[-2:], 16) & TraceFlags.SAMPLED:
+        function(*args)
+        return
+    variables = copy_context()
+    variables.run(attach_context, {"traceparent": traceparent})
+    variables.run(function, *args)
 
 
 @contextmanager

@@ -14,6 +14,7 @@ from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON
 from pydantic import BaseModel
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
@@ -76,6 +77,22 @@ def make_runtime(runs_url: str, measured: Measured) -> MakeRuntime:
         return aj.Runtime(**{**defaults, "meter_provider": measured.provider, **options})
 
     return make
+
+
+@pytest.mark.parametrize("is_sampled", [True, False])
+async def test_durations_have_the_span_of_a_sampled_attempt_as_their_exemplar(
+    make_runtime: MakeRuntime, measured: Measured, is_sampled: bool
+) -> None:
+    provider = TracerProvider(sampler=ALWAYS_ON if is_sampled else ALWAYS_OFF)
+    async with make_runtime(work, tracer_provider=provider) as runtime:
+        run = await work.dispatch(Work())
+        await run.result(timeout=60)
+        [attempt] = await runtime.runs.attempts(run.id)
+    metrics = measured.metrics()  # Each collection resets the exemplars.
+    for name in ("actorjobs.queue.wait.duration", "actorjobs.attempt.duration", "actorjobs.run.duration"):
+        [point] = metrics[name].data.data_points
+        spans = [(f"{exemplar.trace_id:032x}", f"{exemplar.span_id:016x}") for exemplar in point.exemplars]
+        assert spans == ([(attempt.trace_id, attempt.span_id)] if is_sampled else []), name
 
 
 @pytest.mark.slow

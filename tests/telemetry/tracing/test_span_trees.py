@@ -245,6 +245,19 @@ async def test_snooze_is_not_an_error(traces: Traces, sqlite_url: str) -> None:
     assert (process_spans(traces.spans)[0].attributes or {})["actorjobs.retry.delay_s"] == 0.01
 
 
+async def test_suspended_attempt_has_no_retry_delay(traces: Traces, sqlite_url: str) -> None:
+    @aj.job("napping")
+    async def napping(ctx: aj.DurableContext) -> None:
+        await ctx.sleep("nap", 3600)
+
+    async with traces.runtime(sqlite_url, napping):
+        await napping.dispatch()
+        await until(lambda: process_spans(traces.spans))
+    attributes = process_spans(traces.spans)[0].attributes or {}
+    assert attributes["actorjobs.attempt.outcome"] == "suspended"
+    assert "actorjobs.retry.delay_s" not in attributes
+
+
 @pytest.mark.slow
 async def test_delayed_run_starts_a_new_trace(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
