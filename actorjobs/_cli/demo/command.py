@@ -23,7 +23,7 @@ from rich.table import Table
 import actorjobs as aj
 from actorjobs import _codec as codec
 from actorjobs._cli.connection import connected_store
-from actorjobs._cli.demo.jobs import deliver, make_runtime, welcome
+from actorjobs._cli.demo.jobs import Notice, deliver, make_runtime, welcome
 from actorjobs._cli.demo.rabbitmq import QueueMonitor, temporary_namespace
 from actorjobs._cli.demo.servers import Servers, running_servers
 from actorjobs._cli.demo.traces import TraceExport
@@ -98,6 +98,7 @@ async def _run(
             monitor = QueueMonitor(settings) if rabbitmq else None
             async with nullcontext() if monitor is None else monitor.polling(servers.mail):
                 result = await dispatch_and_wait(runtime, envelopes)
+            trace_id = None if export is None else await trace_retried_webhook(runtime, servers)
             await print_report(runtime, verbose=verbose)
             errors = list(await verify(runtime, servers, envelopes, result))
             if monitor is not None:
@@ -105,7 +106,7 @@ async def _run(
                 if not monitor.retries:
                     errors.append("No retry appeared in RabbitMQ's delay queues.")
             if export is not None:
-                errors += await finish_export(export)
+                errors += await finish_export(export, trace_id)
             for error in errors:
                 console().print(cell(f"ERROR: {error}"), style="bold red")
             if not errors:
@@ -117,12 +118,23 @@ async def _run(
     return errors
 
 
-async def finish_export(export: TraceExport) -> Sequence[str]:
-    """Flush the traces, and return any errors."""
+async def trace_retried_webhook(runtime: aj.Runtime, servers: Servers) -> str | None:
+    """Deliver one more webhook, which is rejected twice, and return its trace ID.
+
+    The other retries happen early, and a viewer may keep only the latest traces.
+    """
+    servers.web.reject_next = 2
+    handle = await deliver.dispatch(Notice(email="latecomer@example.org", plan="team"))
+    await handle.result(timeout=TIMEOUT_SECONDS)
+    return (await runtime.runs.get(handle.id)).trace_id
+
+
+async def finish_export(export: TraceExport, trace_id: str | None) -> Sequence[str]:
+    """Flush the traces, print the ID of the last trace, and return any errors."""
     error = await asyncio.to_thread(export.finish)
     if error is not None:
         return [f"Could not export the traces. Check the --otlp URL and OTEL_EXPORTER_OTLP_PROTOCOL. {error}"]
-    print_line("Exported the traces. To find a run's trace, search for its actorjobs.run.id attribute.")
+    print_line(f"Exported the traces. The last one shows a webhook that was retried twice: {trace_id}")
     return []
 
 

@@ -68,13 +68,16 @@ class WebServer(ThreadingHTTPServer):
         self.accepted: Counter[str] = Counter()
         self.unsubscribed: set[str] = set()
         self.rejected = 0
+        self.reject_next = 0
+        """The number of upcoming requests to reject, even after the initial outage."""
         self._lock = threading.Lock()
         self._available_at = 0.0
 
     def respond(self, email: str) -> int:
         with self._lock:
             self._available_at = self._available_at or time.monotonic() + DOWN_SECONDS
-            if time.monotonic() < self._available_at:
+            if self.reject_next or time.monotonic() < self._available_at:
+                self.reject_next = max(self.reject_next - 1, 0)
                 self.rejected += 1
                 return 503
             if crc32(email.encode()) % UNSUBSCRIBED_ONE_IN == 0:

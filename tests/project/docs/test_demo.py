@@ -92,6 +92,9 @@ async def test_demo_shows_the_queues_and_exports_traces(
         expected = {f"process {job}": int(count) for job, count in re.findall(r"^ (\w+:\w+) +\d+ +(\d+)", output, re.M)}
         assert len(expected) == 2
         await until(lambda: Counter(span.name for span in receiver.spans) >= Counter(expected))
+        [trace_id] = re.findall(r"retried twice: (\w{32})", output)
+        names = [span.name for span in receiver.spans if span.trace_id == trace_id]
+        assert Counter(names) == {"send webhook:deliver": 1, "process webhook:deliver": 3}
 
     rows = re.findall(r"^ aj\.v2:[\w-]+:(\S+) +(\d+) +(\d+)", output, re.M)
     assert {name: consumers for name, _, consumers in rows if name.startswith("q.")} == {
