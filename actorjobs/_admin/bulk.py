@@ -18,6 +18,7 @@ from actorjobs._admin.filters import MIN_RATE, Criteria, authorize_listing, buil
 from actorjobs._engine.services import Services
 from actorjobs._jobs.policy import Action
 from actorjobs._model.run import Run, RunFilter, RunState, only_name
+from actorjobs._store.search.filters import Selection
 from actorjobs._store.search.terms import parse_search_terms
 from actorjobs._support.sequences import batched
 from actorjobs._support.validation import check_integer, check_number
@@ -136,6 +137,11 @@ class Plan:
     """Whether to try skipped runs again at the end, because a later group may free them."""
     list_included: Callable[[Sequence[str]], Awaitable[Mapping[str, str]]] | None = None
     """A function that maps each further run that the action changes to the selected run that includes it."""
+
+    @property
+    def selection(self) -> Selection:
+        """The IDs of the selected runs if the caller listed them, or else the filter."""
+        return self.where if self.run_ids is None else set(self.run_ids)
 
 
 def build_plan(options: BulkOptions, *, possible: Collection[RunState], default: Collection[RunState]) -> Plan:
