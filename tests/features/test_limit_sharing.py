@@ -179,6 +179,31 @@ async def test_function_selects_a_field_named_tenant(sqlite_url: str) -> None:
     assert numbers == [1, 2]
 
 
+async def test_queue_limit_ignores_a_field_named_tenant(sqlite_url: str) -> None:
+    job = aj.job("invoices:number")(number_for)
+    queues = {"default": aj.Queue(10, limit=aj.Concurrency(1, by="tenant"))}
+    async with create_runtime(job, store=sqlite_url, queues=queues):
+        await asyncio.gather(*(job.options(tenant="acme").dispatch(field) for field in ("north", "south")))
+        await advance(10)
+    assert numbers == [1, 2]
+
+
+class Site(BaseModel):
+    tenant: str
+
+
+async def test_chunk_ignores_a_field_named_tenant(sqlite_url: str) -> None:
+    @aj.job("sites:count", chunk=aj.Chunk(10, wait=1, by="tenant"))
+    async def count(sites: list[Site]) -> None:
+        numbers.append(len(sites))
+
+    async with create_runtime(count, store=sqlite_url):
+        for field in ("north", "south"):
+            await count.options(tenant="acme").dispatch(Site(tenant=field))
+        await advance(10)
+    assert numbers == [2]
+
+
 class Ids(BaseModel):
     organization_id: UUID
     subscription_id: UUID
