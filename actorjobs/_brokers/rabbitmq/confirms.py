@@ -9,15 +9,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from random import SystemRandom
-from typing import Any
+from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
 
+import aio_pika
 from aiormq.abc import AbstractChannel
 from aiormq.exceptions import DeliveryError, PublishError
-from pamqp.commands import Basic
 
 from actorjobs._brokers.job_message import JobMessage
 from actorjobs._brokers.rabbitmq.connection import (
@@ -36,11 +36,18 @@ from actorjobs._support.clock import SystemClock
 from actorjobs._support.text import one_line
 from actorjobs.errors import BrokerUnavailable, UnknownQueue
 
-PERSISTENT = 2
+ChannelT = TypeVar("ChannelT", AbstractChannel, aio_pika.abc.AbstractChannel)
+
 RECONNECT_TIMEOUT = 5.0
 """The time that a dispatch waits for a connection, which covers a node's failover."""
 RECONNECT_POLL_INTERVAL = 0.05
 NACK_RETRY_DELAY = 0.25
+MAX_CHANNELS = 5000
+"""The number of channels after which a producer replaces its connection.
+
+Each nack or refusal closes a channel, and aio-pika 10.2.1 keeps about 4 kB per closed
+channel until the connection closes.
+"""
 
 
 class PublishRejected(BrokerUnavailable):
@@ -55,19 +62,17 @@ class PublishNacked(BrokerUnavailable):
     """The queue is full or has no leader, either of which may be brief."""
 
 
-async def publish_to_queue(
-    channel: AbstractChannel, queue: str, body: bytes, properties: Basic.Properties, *, mandatory: bool
-) -> None:
-    """Publish a message on a channel in confirm mode, and wait for the confirm.
+async def wait_for_confirm(publishing: Awaitable[object], queue: str) -> None:
+    """Await a publish to `queue` on a channel in confirm mode.
 
     Raises:
-        QueueNotDeclared: The queue does not exist, and `mandatory` is set.
+        QueueNotDeclared: The queue does not exist, and the message is mandatory.
         PublishNacked: The queue is full or has no leader.
         ChannelRejected: The broker rejected the request.
         BrokerUnavailable: The message was not confirmed, but may have been stored.
     """
     try:
-        await call_driver(channel.basic_publish(body, routing_key=queue, properties=properties, mandatory=mandatory))
+        await call_driver(publishing)
     except BrokerUnavailable as error:
         if isinstance(error.__cause__, PublishError):
             raise QueueNotDeclared(
@@ -79,19 +84,23 @@ async def publish_to_queue(
         raise
 
 
-class ConfirmedPublisher:
+class ConfirmedPublisher(Generic[ChannelT]):
     """A publisher that returns only after a queue has stored the message."""
 
-    def __init__(self) -> None:
+    def __init__(self, open_channel: Callable[[Connection], Awaitable[ChannelT]]) -> None:
+        """Create a publisher. `open_channel` must return a channel in confirm mode."""
+        self._open_channel: Callable[[Connection], Awaitable[ChannelT]] = open_channel
         self._connection: Connection | None = None
-        self._channel: AbstractChannel | None = None
+        self._channel: ChannelT | None = None
         """The channel for new publishes. An earlier channel closes after its last confirm."""
         self._opening = asyncio.Lock()
-        self._in_flight: Counter[AbstractChannel] = Counter()
+        self._in_flight: Counter[ChannelT] = Counter()
         self._message_locks: WeakValueDictionary[str | None, asyncio.Lock] = WeakValueDictionary()
 
-    async def publish(self, connection: Connection, queue: str, body: bytes, properties: Basic.Properties) -> None:
-        """Publish a message to the RabbitMQ queue with this name.
+    async def publish(
+        self, connection: Connection, queue: str, message_id: str | None, send: Callable[[ChannelT], Awaitable[object]]
+    ) -> None:
+        """Call `send`, which publishes a mandatory message to `queue`, and await the confirm.
 
         Raises:
             QueueNotDeclared: The queue does not exist.
@@ -100,15 +109,15 @@ class ConfirmedPublisher:
         """
         # The driver matches a returned message to its publish by ID. If two with the
         # same ID were in flight, one could be reported as stored although it was not.
-        async with self._message_locks.setdefault(properties.message_id, asyncio.Lock()):
+        async with self._message_locks.setdefault(message_id, asyncio.Lock()):
             try:
                 async with self._use_channel(connection) as channel:
-                    await publish_to_queue(channel, queue, body, properties, mandatory=True)
+                    await wait_for_confirm(send(channel), queue)
             except ChannelRejected as error:
                 raise PublishRejected(f"RabbitMQ rejected a message for {queue}: {one_line(str(error))}") from None
 
     @asynccontextmanager
-    async def _use_channel(self, connection: Connection) -> AsyncGenerator[AbstractChannel]:
+    async def _use_channel(self, connection: Connection) -> AsyncGenerator[ChannelT]:
         """Yield the shared channel, and replace it if the broker nacks a message.
 
         On RabbitMQ 3.10, a channel that first publishes to a queue during a leader
@@ -116,7 +125,7 @@ class ConfirmedPublisher:
         """
         async with self._opening:
             if self._channel is None or self._connection is not connection or self._channel.is_closed:
-                self._channel = await connection.channel(confirms=True)
+                self._channel = await self._open_channel(connection)
                 self._connection = connection
             channel = self._channel
         self._in_flight[channel] += 1
@@ -140,7 +149,9 @@ class JobPublisher:
     def __init__(self, url: BrokerUrl, namespace: str) -> None:
         self._user = url.user
         self._topology = Topology(namespace)
-        self._publisher = ConfirmedPublisher()
+        self._publisher = ConfirmedPublisher(self._open_channel)
+        self._opened_channels = 0
+        self._needs_new_connection = asyncio.Event()
         self._session = Session(
             role="produce", url=url, name=new_id()[-12:], work=self._idle, clock=SystemClock(), random=SystemRandom()
         )
@@ -171,8 +182,17 @@ class JobPublisher:
             await self._session.stop()
 
     async def _idle(self, _connection: Connection) -> None:
+        self._opened_channels = 0
+        self._needs_new_connection.clear()
         self._session.ready()
-        await asyncio.Event().wait()
+        await self._needs_new_connection.wait()
+        raise BrokerUnavailable(f"Reconnecting, because {MAX_CHANNELS:,} channels have closed after failed publishes.")
+
+    async def _open_channel(self, connection: Connection) -> aio_pika.abc.AbstractChannel:
+        self._opened_channels += 1
+        if self._opened_channels > MAX_CHANNELS:
+            self._needs_new_connection.set()
+        return await connection.aio_pika_channel()
 
     async def publish(self, queue: str, message: JobMessage) -> None:
         """Publish a job message, and wait until RabbitMQ has stored it.
@@ -184,14 +204,18 @@ class JobPublisher:
         self._in_flight += 1
         self._is_idle.clear()
         try:
-            await self._publish(self._topology.work_queue(queue), message)
+            await self._publish(self._topology.work_queue(queue), build_message(message, self._user))
         finally:
             self._in_flight -= 1
             if not self._in_flight:
                 self._is_idle.set()
 
-    async def _publish(self, queue: str, message: JobMessage) -> None:
+    async def _publish(self, queue: str, message: aio_pika.Message) -> None:
         """Publish, and resend after a nack or a disconnect. The run ID makes that safe."""
+
+        def send(channel: aio_pika.abc.AbstractChannel) -> Awaitable[object]:
+            return channel.default_exchange.publish(message, queue, mandatory=True)
+
         loop = asyncio.get_running_loop()
         deadline = loop.time() + RECONNECT_TIMEOUT
         unconfirmed: BrokerUnavailable | None = None
@@ -203,7 +227,7 @@ class JobPublisher:
             if await connection.is_blocked():
                 raise _dispatch_error(BLOCKED_MESSAGE, may_be_published=unconfirmed is not None)
             try:
-                await self._publisher.publish(connection, queue, message.body, build_properties(message, self._user))
+                await self._publisher.publish(connection, queue, message.message_id, send)
             except PublishRejected:
                 raise
             except PublishNacked as error:  # A worker may be about to drain the queue's notifications.
@@ -223,17 +247,18 @@ class JobPublisher:
         raise _dispatch_error(reason, may_be_published=False)
 
 
-def build_properties(message: JobMessage, user: str | None) -> Basic.Properties:
-    """Return the AMQP properties with which `user` publishes a job message."""
+def build_message(message: JobMessage, user: str | None) -> aio_pika.Message:
+    """Return a job message in the form in which `user` publishes it."""
     headers: Mapping[str, Any] = message.headers
-    return Basic.Properties(
-        message_type=message.type,
+    return aio_pika.Message(
+        message.body,
+        type=message.type,
         message_id=message.message_id,
         priority=message.priority,
         user_id=user,
         headers=dict(headers),
         content_type="application/json",
-        delivery_mode=PERSISTENT,
+        delivery_mode=aio_pika.DeliveryMode.PERSISTENT,
     )
 
 

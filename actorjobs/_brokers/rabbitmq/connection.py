@@ -249,6 +249,16 @@ class Connection:
         )
         return await call_driver(opening)
 
+    async def aio_pika_channel(self) -> aio_pika.abc.AbstractChannel:
+        """Open an aio-pika channel in confirm mode.
+
+        Raises:
+            BrokerUnavailable: The connection was lost.
+        """
+        channel = aio_pika.Channel(self.connection, publisher_confirms=True, on_return_raises=True)
+        await call_driver(channel.initialize())
+        return channel
+
     @asynccontextmanager
     async def temporary_channel(self, *, confirms: bool = False) -> AsyncGenerator[AbstractChannel]:
         """Open a channel for the duration of the block. See `channel`."""
@@ -342,7 +352,7 @@ def _closing_future(resource: Any) -> asyncio.Future[Any]:
     return observer
 
 
-async def close_channel(channel: AbstractChannel) -> None:
+async def close_channel(channel: AbstractChannel | aio_pika.abc.AbstractChannel) -> None:
     """Close a channel, ignoring errors if it is already closed."""
     with suppress(BrokerUnavailable, ChannelRejected):
         await call_driver(channel.close(), timeout=CLOSE_SECONDS)

@@ -16,16 +16,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from copy import copy
 from typing import Any, Literal
 
-from aiormq.abc import DeliveredMessage
+from aio_pika import DeliveryMode
+from aiormq.abc import AbstractChannel, DeliveredMessage
 from pamqp.commands import Basic
 
 from actorjobs._brokers.job_message import JobMessage
 from actorjobs._brokers.notifier import RecordJob
-from actorjobs._brokers.rabbitmq.confirms import PERSISTENT, ConfirmedPublisher, QueueNotDeclared
+from actorjobs._brokers.rabbitmq.confirms import ConfirmedPublisher, QueueNotDeclared
 from actorjobs._brokers.rabbitmq.connection import BLOCKED_MESSAGE, Connection, Session
 from actorjobs._brokers.rabbitmq.declaration import Declarer
 from actorjobs._brokers.rabbitmq.notifications import BLOCKED_SECONDS, MESSAGE_TYPE
@@ -73,7 +74,7 @@ class Intake:
         self._topology = declarer.topology
         self._session = session
         self._clock = clock
-        self._publisher = ConfirmedPublisher()
+        self._publisher = ConfirmedPublisher(lambda connection: connection.channel(confirms=True))
         self._log = ErrorLog(
             logger, failed="Cannot process job messages, retrying", recovered="Processing job messages"
         )
@@ -173,11 +174,16 @@ class Intake:
             publishing.cancel()
 
     async def _declare_and_publish(self, connection: Connection, body: bytes, properties: Basic.Properties) -> None:
+        queue = self._topology.rejected
+
+        def send(channel: AbstractChannel) -> Awaitable[object]:
+            return channel.basic_publish(body, routing_key=queue, properties=properties, mandatory=True)
+
         try:
-            await self._publisher.publish(connection, self._topology.rejected, body, properties)
+            await self._publisher.publish(connection, queue, properties.message_id, send)
         except QueueNotDeclared:  # An operator may delete the queue to empty it.
             await self._declarer.shared(connection)
-            await self._publisher.publish(connection, self._topology.rejected, body, properties)
+            await self._publisher.publish(connection, queue, properties.message_id, send)
 
     def _log_recovery(self) -> None:
         if not self._retrying:  # Otherwise, another message is still stuck.
@@ -281,7 +287,7 @@ def copy_properties(original: Basic.Properties, headers: Mapping[str, str]) -> B
     properties = copy(original)
     properties.expiration = None
     properties.user_id = None
-    properties.delivery_mode = PERSISTENT
+    properties.delivery_mode = DeliveryMode.PERSISTENT.value
     properties.headers = copied_headers
     try:
         size = len(properties.marshal())

@@ -16,7 +16,7 @@ import yaml
 import actorjobs as aj
 from actorjobs._brokers.job_message import _OPTION_FIELDS, JobMessage
 from actorjobs._brokers.rabbitmq import Topology
-from actorjobs._brokers.rabbitmq.confirms import build_properties
+from actorjobs._brokers.rabbitmq.confirms import build_message
 from actorjobs._cli.app import app
 from actorjobs._store.sql.migrate import MIGRATIONS
 from actorjobs.telemetry._metrics.catalog import METRICS
@@ -76,7 +76,7 @@ def render_messages() -> str:
 
 def _publish(envelope: aj.Envelope) -> dict[str, Any]:
     message = JobMessage.from_envelope(envelope.model_copy(update=FIXED_FIELDS), now=PUBLISHED_AT)
-    properties = {name: value for name, value in build_properties(message, "shop") if value not in (None, "")}
+    properties = {name: value for name, value in build_message(message, "shop").properties if value not in (None, "")}
     headers = properties["headers"]
     headers["actorjobs-options"] = json.loads(headers["actorjobs-options"])  # The order of its keys varies.
     return {"properties": properties, "body": message.body.decode()}

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from aio_pika.abc import AbstractChannel
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
-from aiormq.abc import AbstractChannel
 from fastapi import Depends, FastAPI
 from pydantic import BaseModel
 from starlette.applications import Starlette
@@ -202,13 +202,13 @@ async def test_nack_replaces_the_channel_without_failing_other_dispatches(
     broker: Broker, producer: aj.Producer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     channels: list[AbstractChannel] = []
-    open_channel = Connection.channel
+    open_channel = Connection.aio_pika_channel
 
-    async def record_channel(connection: Connection, *, confirms: bool = False) -> AbstractChannel:
-        channels.append(await open_channel(connection, confirms=confirms))
+    async def record_channel(connection: Connection) -> AbstractChannel:
+        channels.append(await open_channel(connection))
         return channels[-1]
 
-    monkeypatch.setattr(Connection, "channel", record_channel)
+    monkeypatch.setattr(Connection, "aio_pika_channel", record_channel)
     full = Topology(broker.namespace).work_queue("full")
     await broker.channel.queue_declare(
         full, exclusive=True, arguments={"x-max-length": 0, "x-overflow": "reject-publish"}

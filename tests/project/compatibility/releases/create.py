@@ -16,7 +16,7 @@ from typing import Any
 
 import actorjobs as aj
 from actorjobs._brokers.job_message import JobMessage
-from actorjobs._brokers.rabbitmq.confirms import build_properties
+from actorjobs._brokers.rabbitmq.confirms import build_message
 from actorjobs._model import tracestate
 from tests.project.compatibility.releases import jobs
 from tests.project.compatibility.releases.jobs import (
@@ -120,8 +120,9 @@ def create_messages() -> dict[str, Any]:
     for name, job in examples.items():
         envelope = job.envelope(jobs.Row(number=1)).model_copy(update=trace)
         message = JobMessage.from_envelope(envelope, now=jobs.CREATED_AT)
+        properties = build_message(message, "shop").properties
         messages[name] = {
-            "properties": {key: value for key, value in build_properties(message, "shop") if value not in (None, "")},
+            "properties": {key: value for key, value in properties if value not in (None, "")},
             "body": message.body.decode(),
             "envelope": envelope.model_dump(mode="json", exclude={"script"}),
         }
