@@ -63,7 +63,7 @@ class AppContext:
             context.run(variable.set, value)
         return context
 
-    async def start(self, wait_for_grace: Callable[[], Coroutine[Any, Any, object]] | None = None) -> None:
+    async def start(self, wait_for_grace: Callable[[], Coroutine[Any, Any, Any]] | None = None) -> None:
         """Enter the context manager, propagating its exceptions.
 
         If this call is canceled, the context manager is canceled too, unless it has been
