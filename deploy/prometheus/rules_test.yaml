@@ -43,7 +43,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, actorjobs_queue_name: emails }
             exp_annotations:
-              summary: Over 95% of the slots of queue emails have been busy for 15 minutes
+              summary: Queue emails has been saturated for 15 minutes
               action: Run `actorjobs queues scale`, or add workers. Check whether the jobs have become slower.
       - { eval_time: 25m, alertname: ActorjobsSlotsExhausted, exp_alerts: [] }
 
@@ -365,13 +365,13 @@ tests:
   - name: a saturated queue with limited runs is stuck only once it stops finishing attempts
     interval: 1m
     input_series:
-      - { series: 'actorjobs_queue_oldest_age_seconds{actorjobs_wait_reason="limited"}', values: 0+60x30 }
-      - { series: 'actorjobs_worker_slots{actorjobs_slot_state="busy"}', values: 2x30 }
-      - { series: actorjobs_worker_slots_limit, values: 2x30 }
-      - { series: actorjobs_attempt_duration_seconds_count, values: 0+1x20 20x10 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{actorjobs_wait_reason="limited"}', values: 0+60x40 }
+      - { series: 'actorjobs_worker_slots{actorjobs_slot_state="busy"}', values: 2x40 }
+      - { series: actorjobs_worker_slots_limit, values: 2x40 }
+      - { series: actorjobs_attempt_duration_seconds_count, values: 0+1x20 20x20 }
     promql_expr_test:
-      - { expr: "actorjobs:queue_stuck", eval_time: 20m, exp_samples: [] }
-      - { expr: "actorjobs:queue_stuck", eval_time: 30m, exp_samples: [{ labels: "actorjobs:queue_stuck", value: 1 }] }
+      - { expr: "actorjobs:queue_stuck", eval_time: 35m, exp_samples: [] }
+      - { expr: "actorjobs:queue_stuck", eval_time: 40m, exp_samples: [{ labels: "actorjobs:queue_stuck", value: 1 }] }
 
   - name: pending settlements saturate a queue once they prevent claims
     interval: 1m
@@ -576,3 +576,52 @@ tests:
       - expr: sum by (job) (count_over_time(ALERTS{alertname="ActorjobsJobFailing", alertstate="firing"}[1d]))
         eval_time: 60m
         exp_samples: [{ labels: '{job="failing"}', value: 34 }]
+
+  - name: a queue that finishes a run every 15 minutes raises one steady ticket, starting from an idle worker
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_queue_oldest_age_seconds{actorjobs_wait_reason="queued"}', values: 3600+60x90 }
+      - { series: actorjobs_worker_slots_limit, values: 1x90 }
+      # Some scrapes find the slot free between two runs.
+      - { series: 'actorjobs_worker_slots{actorjobs_slot_state="busy"}', values: 1x44 0 1x28 0 1x15 }
+      - { series: actorjobs_attempt_duration_seconds_count, values: _x15 1x14 2x14 3x14 4x14 5x15 }
+      - { series: actorjobs_queue_wait_duration_seconds_count, values: 1x14 2x14 3x14 4x14 5x14 6x15 }
+      - { series: 'actorjobs_queue_wait_duration_seconds_bucket{le="10.0"}', values: 0x90 }
+      - { series: actorjobs_queue_depth, values: 50x90 }
+    promql_expr_test:
+      - expr: sum by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1d]))
+        eval_time: 90m
+        exp_samples: [{ labels: '{alertname="ActorjobsSlotsExhausted"}', value: 61 }]
+
+  - name: a saturated queue raises a ticket while it finishes runs, and pages once it stops
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_queue_oldest_age_seconds{actorjobs_wait_reason="queued"}', values: 0+60x90 }
+      - { series: actorjobs_worker_slots_limit, values: 10x90 }
+      - { series: 'actorjobs_worker_slots{actorjobs_slot_state="busy"}', values: 9x40 10x49 }
+      - { series: actorjobs_attempt_duration_seconds_count, values: 0+20x40 800x49 }
+      - { series: actorjobs_queue_depth, values: 50x90 }
+    promql_expr_test:
+      - expr: sum by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1d]))
+        eval_time: 90m
+        exp_samples:
+          - { labels: '{alertname="ActorjobsSlotsExhausted"}', value: 39 }
+          - { labels: '{alertname="ActorjobsQueueStuck"}', value: 26 }
+
+  - name: runs that keep expiring raise a ticket, unless the job also succeeds or is paused
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_runs_total{job="often", actorjobs_run_state="expired"}', values: 0+4x60 }
+      - { series: 'actorjobs_runs_total{job="rarely", actorjobs_run_state="expired"}', values: 0 1x14 2x14 3x14 4x14 }
+      - { series: 'actorjobs_runs_total{job="once", actorjobs_run_state="expired"}', values: 0 100x59 }
+      - { series: 'actorjobs_runs_total{job="succeeding", actorjobs_run_state="expired"}', values: 0+4x60 }
+      - series: actorjobs_attempt_duration_seconds_count{job="succeeding", actorjobs_attempt_outcome="succeeded"}
+        values: 1x19 2x19 3x20
+      - { series: 'actorjobs_runs_total{job="paused-queue", actorjobs_run_state="expired"}', values: 0+4x60 }
+      - { series: 'actorjobs_queue_paused{job="paused-queue"}', values: 1x60 }
+      - { series: 'actorjobs_runs_total{job="paused-job", actorjobs_run_state="expired"}', values: 0+4x60 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="paused-job", actorjobs_wait_reason="paused"}', values: 170x60 }
+    promql_expr_test:
+      - expr: sum by (job) (count_over_time(ALERTS{alertname="ActorjobsRunsExpiring", alertstate="firing"}[1d]))
+        eval_time: 60m
+        exp_samples: [{ labels: '{job="often"}', value: 35 }, { labels: '{job="rarely"}', value: 35 }]

@@ -37,7 +37,8 @@ WAIT_SECONDS = 400
 UNEXERCISED = {"actorjobs_settles_stale_total", "actorjobs_leases_lost_total", "actorjobs_observations_dropped_total"}
 """Counters that stay at 0, because the workload does not trigger them."""
 INCIDENT_SELECTOR = re.compile(
-    r"^actorjobs:(\w+_(failing|unreachable|stuck|alarm|stopped)|(dispatch|worker)_failed|no_workers|crash_loop|outage)"
+    r"^actorjobs:(\w+_(failing|unreachable|stuck|saturated|delayed|alarm|stopped)|(dispatch|worker)_failed)"
+    r"|^actorjobs:(no_workers|crash_loop|outage)"
     r'|component=~?"(lease|queue|broker)|SchemaOutdated|="suspended"|^ALERTS'
 )
 """Matches the selectors that have no data while the workers are healthy."""
