@@ -13,9 +13,10 @@ from actorjobs._cli.connection import AppOption, JsonOption, system_user
 from actorjobs._cli.output import cell, console, print_json, print_line
 from actorjobs._cli.schema_check import ADVICE, find_outdated
 from actorjobs._model.principal import acting_as
+from actorjobs._runtime.internals import get_store
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.text import one_line
-from actorjobs.errors import ActorJobsError, BrokerUnavailable, InvalidOption, TopologyMismatch
+from actorjobs.errors import ActorJobsError, BrokerUnavailable, InvalidOption, StoreUnavailable, TopologyMismatch
 
 
 def doctor(
@@ -51,12 +52,26 @@ async def _diagnose(runtime: Runtime, *, repair: bool) -> list[Finding]:
         if outdated is not None:
             return [Finding("store", "warning", f"{outdated}; other checks skipped", ADVICE)]
         async with runtime.client():
-            reachable = Finding("store", "ok", f"{runtime.store.url} is reachable; schema is up to date")
-            return [reachable, *await runtime.diagnose(repair=repair)]
+            return [await _check_store(runtime), *await runtime.diagnose(repair=repair)]
     except (InvalidOption, BrokerUnavailable, TopologyMismatch) as error:
         return [_error_finding("url" if isinstance(error, InvalidOption) else "broker", error, "See the error above.")]
     except ActorJobsError as error:
         return [_error_finding("store", error, "See the error above. To check the schema, run `actorjobs db check`.")]
+
+
+async def _check_store(runtime: Runtime) -> Finding:
+    """Check that this process can dispatch.
+
+    `Runtime.diagnose` omits this check, because the dashboard calls it regularly and
+    may have a read-only role.
+    """
+    store = get_store(runtime)
+    try:
+        await store.dispatches.probe()
+    except StoreUnavailable as error:
+        advice = "Dispatches with these settings fail. Ignore this warning if the role is meant to be read-only."
+        return Finding("store", "warning", f"cannot write: {one_line(str(error))}", advice)
+    return Finding("store", "ok", f"{store.url} is reachable; schema is up to date")
 
 
 def _error_finding(check: str, error: ActorJobsError, advice: str) -> Finding:

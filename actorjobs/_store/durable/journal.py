@@ -477,6 +477,12 @@ class JournalStore(TransactionalRepository):
         return [[name for waiting_id, name, _ in ready if waiting_id == run_id] for run_id in run_ids]
 
     @reads
+    def changed_since(self, connection: Connection, run_ids: Sequence[str], since: datetime) -> Sequence[str]:
+        """Return the IDs of the runs whose journals have changed after `since`."""
+        query = RunId.select(runs).where(among(runs.c.id, run_ids), since < _CHANGED_AT)
+        return [row.id for row in RunId.read_all(connection.execute(query).mappings())]
+
+    @reads
     def list_for_runs(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Sequence[StepRecord]]:
         """Return each run's entries, in the order of their latest changes."""
         awaited_messages = defaultdict[tuple[str, str], list[str]](list)
