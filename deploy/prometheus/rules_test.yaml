@@ -620,7 +620,8 @@ tests:
       - { series: 'actorjobs_runs_total{job="paused-queue", actorjobs_run_state="expired"}', values: 0+4x60 }
       - { series: 'actorjobs_queue_paused{job="paused-queue"}', values: 1x60 }
       - { series: 'actorjobs_runs_total{job="paused-job", actorjobs_run_state="expired"}', values: 0+4x60 }
-      - { series: 'actorjobs_queue_oldest_age_seconds{job="paused-job", actorjobs_wait_reason="paused"}', values: 170x60 }
+      - series: actorjobs_queue_oldest_age_seconds{job="paused-job", actorjobs_wait_reason="paused"}
+        values: 170x60
     promql_expr_test:
       - expr: sum by (job) (count_over_time(ALERTS{alertname="ActorjobsRunsExpiring", alertstate="firing"}[1d]))
         eval_time: 60m
