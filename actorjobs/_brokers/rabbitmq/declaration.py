@@ -25,7 +25,7 @@ from actorjobs._brokers.rabbitmq.connection import (
     call_driver,
     close_channel,
 )
-from actorjobs._brokers.rabbitmq.replies import is_capacity_limit, is_node_down, parse_mismatch
+from actorjobs._brokers.rabbitmq.replies import is_capacity_limit, is_node_down, parse_mismatch, parse_refused_exchange
 from actorjobs._brokers.rabbitmq.topology import Binding, BrokerQueue, Exchange, Resource, Topology
 from actorjobs._support.text import one_line
 from actorjobs.errors import BrokerUnavailable, TopologyMismatch
@@ -70,10 +70,14 @@ class Declarer:
         self._on_mismatch = on_mismatch
         self.differing: set[str] = set()
         """The resources that are in use even though their arguments differ."""
+        self.has_shared = False
+        """Whether the latest call of `shared` has succeeded."""
 
     async def shared(self, connection: Connection) -> None:
         """Declare the rejected-messages queue and the delay queues."""
+        self.has_shared = False
         await self._declare(connection, self.topology.shared())
+        self.has_shared = True
 
     async def queue(self, connection: Connection, *queues: str) -> None:
         """Declare work queues."""
@@ -243,6 +247,9 @@ def _suggest_fix(difference: Difference, resource: Resource, *, declare_missing:
     if difference.kind == "denied" and not declare_missing:
         return "Since RabbitMQ 4.2.6, a user needs a permission on a resource to see it. Grant write access."
     if difference.kind == "denied":
+        exchange = parse_refused_exchange(difference.detail)
+        if isinstance(resource, BrokerQueue) and exchange is not None:
+            return f"This user lacks permission to write {exchange}, the queue's dead-letter exchange. Grant it."
         if isinstance(resource, Binding):
             permission = f"write {resource.target} and read {resource.source}"
         else:

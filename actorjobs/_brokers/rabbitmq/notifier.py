@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from random import Random
@@ -21,6 +22,8 @@ from aiormq.exceptions import ChannelAccessRefused
 
 from actorjobs._brokers.depth import BrokerDepth
 from actorjobs._brokers.notifier import (
+    DELETION_ADVICE,
+    DELETION_COMPONENT,
     BrokerInfo,
     BrokerStats,
     Notifier,
@@ -65,6 +68,10 @@ CONTENTION_RETRY_DELAY = 0.05
 RETRY_DELAY = 0.5
 MISMATCH_RETRY_DELAY = 10.0
 REDECLARE_INTERVAL = 30.0
+DELETION_REPORT_SECONDS = 86_400.0
+"""The time for which a deleted delay queue is reported. Redeclaring it removes the evidence."""
+
+DELETED = "A delay queue was deleted from RabbitMQ within the last day."
 
 
 class RabbitNotifier(Notifier):
@@ -85,6 +92,7 @@ class RabbitNotifier(Notifier):
         )
         self._consumers: dict[str, QueueConsumer] = {}
         self._name = new_id()[-12:]
+        self._deletion_seen_at = -math.inf
         self._publishing = self._create_session("publish", self._publish)
         self._consuming = self._create_session("consume", self._consume)
         self._intake = Intake(declarer=self._declarer, session=self._publishing, clock=clock)
@@ -110,7 +118,13 @@ class RabbitNotifier(Notifier):
             if consumer.last_error is not None:
                 errors[f"queue {consumer.queue}"] = consumer.last_error
         errors |= _key_by_component(self._policies.causes)
+        if self._has_recent_deletion:
+            errors[DELETION_COMPONENT] = DELETED
         return {**super().health, **errors}
+
+    @property
+    def _has_recent_deletion(self) -> bool:
+        return self._clock.monotonic() - self._deletion_seen_at < DELETION_REPORT_SECONDS
 
     @property
     def local_errors(self) -> Mapping[str, str]:
@@ -241,7 +255,9 @@ class RabbitNotifier(Notifier):
                     return {queues_by_name[name]: depth for name, depth in depths.items()}
         return {}
 
-    async def info(self, queues: Sequence[str], *, scan: bool = False, probe: Sequence[str] = ()) -> BrokerInfo:
+    async def info(
+        self, queues: Sequence[str], *, scan: bool = False, probe: Mapping[str, int] | None = None
+    ) -> BrokerInfo:
         with suppress(BrokerUnavailable, TopologyMismatch):  # The result appears in `health`.
             await self._publishing.wait_for_first_attempt()
         async with connect_first(self.url, name=f"actorjobs:info:{self._name}") as connection:
@@ -254,11 +270,8 @@ class RabbitNotifier(Notifier):
             if scan and not is_blocked:
                 with suppress(ChannelRejected):
                     notifications = await scan_rejected(connection, self.topology, causes.setdefault, remove=False)
-                    depths = await self.depths(set(probe) - causes.keys())
-                    for queue, depth in depths.items():
-                        has_unconsumed_backlog = depth.messages > 0 and not depth.consumers
-                        if has_unconsumed_backlog and await is_full(connection, self.topology, queue):
-                            causes[queue] = FULL
+                    unexplained = {queue: runs for queue, runs in (probe or {}).items() if queue not in causes}
+                    causes |= dict.fromkeys(await self._find_full(connection, unexplained), FULL)
             return BrokerInfo(
                 version=connection.version,
                 differences=[str(difference) for difference in differences],
@@ -267,6 +280,18 @@ class RabbitNotifier(Notifier):
                 policies=_key_by_component(causes),
                 is_blocked=is_blocked,
             )
+
+    async def _find_full(self, connection: Connection, runs: Mapping[str, int]) -> list[str]:
+        """Probe the queues that have messages but no consumers, given their numbers of runs."""
+        full: list[str] = []
+        for queue, depth in (await self.depths(runs)).items():
+            # A probe may be impossible to remove, so skip a queue that already has a surplus.
+            if depth.consumers or not 0 < depth.messages <= runs[queue]:
+                continue
+            # A probe that fills a shortfall can stay, which spares the jobs a scan.
+            if await is_full(connection, self.topology, queue, offset=depth.messages == runs[queue]):
+                full.append(queue)
+        return full
 
     @property
     def _usable_connection(self) -> Connection | None:
@@ -315,7 +340,16 @@ class RabbitNotifier(Notifier):
         while True:
             await self._clock.sleep(REDECLARE_INTERVAL)
             with suppress(TopologyMismatch, BrokerLimitReached):
+                await self._detect_deletion(connection)
                 await self._declarer.shared(connection)
+
+    async def _detect_deletion(self, connection: Connection) -> None:
+        """Report a deleted delay queue. Having no consumers, it is the first to expire."""
+        if not self._declarer.has_shared or await exists(connection, self.topology.delay(0)):
+            return
+        if not self._has_recent_deletion:
+            logger.warning("%s %s", DELETED, DELETION_ADVICE)
+        self._deletion_seen_at = self._clock.monotonic()
 
     async def _keep_consuming(self, connection: Connection, consumer: QueueConsumer) -> None:
         """Consume one queue, retrying after errors without affecting other queues.

@@ -9,6 +9,7 @@ import re
 
 _RESOURCE_LIMIT = re.compile(r"(connection|queue|exchange) limit .* is reached")
 _CHANNEL_LIMIT = re.compile(r"number of channels opened .* has reached|reached maximum .* consumers per channel")
+_REFUSED_EXCHANGE = re.compile(r"access to exchange '(?P<name>[^']+)'")
 _INEQUIVALENT = re.compile(
     r"inequivalent arg '(?P<argument>[^']+)'.*received (?:the value )?(?P<expected>.*?)(?: of type '[^']+')? "
     r"but current is (?:the value )?(?P<actual>.*?)(?: of type '[^']+')?$"
@@ -28,6 +29,12 @@ def is_channel_limit(reply: str) -> bool:
 def is_node_down(reply: str) -> bool:
     """Return `True` if a queue's node is down, which has the same code as a missing queue."""
     return "home node" in reply
+
+
+def parse_refused_exchange(reply: str) -> str | None:
+    """Return the name of the exchange to which access was refused, if any."""
+    match = _REFUSED_EXCHANGE.search(reply)
+    return None if match is None else match["name"]
 
 
 def parse_mismatch(reply: str) -> tuple[str, str, str] | None:

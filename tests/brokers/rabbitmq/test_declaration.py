@@ -114,6 +114,13 @@ async def test_queue_with_other_arguments_is_an_error_on_request(
     [
         (Queue.Declare, NOT_FOUND, "no queue", TopologyMismatch, r"is missing\. Run `actorjobs topology apply`"),
         (Queue.Declare, ACCESS_REFUSED, "refused", TopologyMismatch, f"permission to configure {WORK}"),
+        (
+            Queue.Declare,
+            ACCESS_REFUSED,
+            "access to exchange 'amq.default' in vhost '/' refused for user 'worker'",
+            TopologyMismatch,
+            r"permission to write amq\.default, the queue's dead-letter exchange\. Grant it\.$",
+        ),
         (Queue.Bind, ACCESS_REFUSED, "refused", TopologyMismatch, f"permission to write {WORK} and read {DELAY_OUT}"),
         (Queue.Declare, NOT_FOUND, NODE_DOWN, BrokerUnavailable, "Cannot declare queue"),
         (Queue.Declare, RESOURCE_LOCKED, "locked", BrokerUnavailable, "Cannot declare queue"),

@@ -13,9 +13,10 @@ from pamqp.commands import Basic, Channel, Connection, Queue
 
 import actorjobs as aj
 from actorjobs._brokers.depth import BrokerDepth
-from actorjobs._brokers.notifier import BrokerInfo
+from actorjobs._brokers.notifier import DELETION_COMPONENT, BrokerInfo
 from actorjobs._brokers.rabbitmq.cleanup import EXPIRING
 from actorjobs._brokers.rabbitmq.consumer import QueueConsumer
+from actorjobs._brokers.rabbitmq.notifier import DELETED
 from actorjobs._brokers.rabbitmq.policies import FULL
 from actorjobs._store.records import PollResult
 from actorjobs.errors import BrokerUnavailable, TopologyMismatch
@@ -389,6 +390,38 @@ async def test_shared_queues_are_declared_every_30_seconds_even_after_a_failure(
     assert len(rabbit.links) == 2
 
 
+async def test_deleted_delay_queue_is_reported_for_a_while(
+    worker: Worker, rabbit: RecordingBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("actorjobs._brokers.rabbitmq.notifier.DELETION_REPORT_SECONDS", 100)
+    await worker.stay_idle()
+    await asyncio.sleep(30.1)
+    assert worker.notifier.health == {}
+
+    rabbit.refuse(Queue.Declare, TOPOLOGY.delay(0), NOT_FOUND)
+    await asyncio.sleep(30)
+    rabbit.refusals.clear()
+    await asyncio.sleep(99)
+    assert worker.notifier.local_errors == {DELETION_COMPONENT: DELETED}
+    assert caplog.text.count(DELETED) == 1
+
+    await asyncio.sleep(1)
+    assert worker.notifier.health == {}
+
+
+async def test_delay_queue_that_never_existed_is_not_reported_as_deleted(
+    make_worker: MakeWorker, rabbit: RecordingBroker
+) -> None:
+    rabbit.connect_errors["rabbit"] = REFUSED
+    rabbit.refuse(Queue.Declare, TOPOLOGY.delay(0), NOT_FOUND)
+    worker = make_worker(broker_declare=False)
+    await worker.start("work")
+    rabbit.connect_errors.clear()
+    await asyncio.sleep(100)
+    assert rabbit.prefetch_counts(WORK)
+    assert DELETION_COMPONENT not in worker.notifier.health
+
+
 # Reports
 
 
@@ -424,7 +457,7 @@ async def test_info_finds_policies_by_scanning_and_by_probing_unconsumed_backlog
     rabbit.depths = {TOPOLOGY.work_queue(queue): 1 for queue in queues if queue != "empty"}
     rabbit.put(REJECTED, job(), dead_lettered(notification(), "expired", TOPOLOGY.work_queue("expiring")))
     rabbit.default_reply = "nack"
-    info = await worker.notifier.info([], scan=True, probe=queues)
+    info = await worker.notifier.info([], scan=True, probe=dict.fromkeys(queues, 1))
     assert info.policies == {"broker policy on queue expiring": EXPIRING, "broker policy on queue full": FULL}
     assert info.rejected == 1
     assert rabbit.depth(REJECTED) == 2
@@ -432,7 +465,7 @@ async def test_info_finds_policies_by_scanning_and_by_probing_unconsumed_backlog
 
 async def test_info_reports_no_policy_for_a_backlog_with_room(worker: Worker, rabbit: RecordingBroker) -> None:
     rabbit.depths[OTHER] = 1
-    info = await worker.notifier.info([], scan=True, probe=["other"])
+    info = await worker.notifier.info([], scan=True, probe={"other": 1})
     assert (info.policies, info.rejected) == ({}, 0)
 
 

@@ -345,6 +345,26 @@ async def test_revoked_permission_is_reported_and_recovers_once_granted(
     await until(lambda: not worker.health)
 
 
+async def test_doctor_warns_about_jobs_that_a_worker_may_not_read(
+    node: Node, options: dict[str, Any], client: aj.Runtime
+) -> None:
+    async def find_warnings() -> list[str]:
+        findings = await client.diagnose()
+        assert "error" not in [finding.level for finding in findings]
+        return [finding.check for finding in findings if "read permission" in finding.advice]
+
+    await node.ctl("set_permissions", "--vhost", "actorjobs", "actorjobs-worker", "^$", ".*", "^$")
+    try:
+        async with aj.Producer(broker_url(node, "actorjobs-producer")) as producer:
+            await producer.dispatch(quick)
+        async with aj.Runtime(broker=broker_url(node, "actorjobs-worker"), **options) as worker:
+            await until(lambda: "ACCESS_REFUSED" in worker.health.get("queue work", ""))
+            assert await find_warnings() == ["queue work"]
+    finally:
+        await grant(node, "actorjobs-worker")
+        await node.ctl("purge_queue", "--vhost", "actorjobs", WORK_QUEUE)
+
+
 async def grant(node: Node, user: str, **overrides: str) -> None:
     """Grant a user the permissions from deploy/, with overrides.
 

@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
+import shlex
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from datetime import timedelta
+from pathlib import Path
 
 import httpx
 import pytest
@@ -252,3 +255,33 @@ async def test_scans_do_not_exhaust_a_delivery_limit(broker: Broker, set_policy:
             await scan_rejected(connection, Topology("default"), lambda _queue, _cause: None, remove=True)
             await broker.wait_for_depth(broker.rejected, 1)
     assert (await broker.take(broker.rejected)).body == b"real"
+
+
+@pytest.mark.parametrize("source", ["definitions", "guide"])
+async def test_exemption_overrides_policies_on_every_queue(
+    node: Node, vhost: str, broker: Broker, set_policy: SetPolicy, source: str, tmp_path: Path
+) -> None:
+    async def has_control_expired() -> bool:
+        return "control" not in await node.ctl("list_queues", "-p", vhost, "name")
+
+    definition = TTL | LENGTH | {"expires": 1000}
+    if source == "definitions":
+        [policy] = json.loads((ROOT / "deploy/rabbitmq-definitions.json").read_text("utf-8"))["policies"]
+        path = tmp_path / "definitions.json"
+        path.write_text(json.dumps({"policies": [policy | {"vhost": vhost}]}), "utf-8")
+        await node.ctl("import_definitions", str(path))
+    else:
+        guide = (ROOT / "docs/production/rabbitmq.md").read_text("utf-8")
+        for command in re.findall(r"^rabbitmqctl (set_\w*policy .*)", guide, re.MULTILINE):
+            await node.ctl(*shlex.split(command.replace("VHOST", vhost)))
+        await set_policy(definition, ".*", "set_operator_policy")
+    await set_policy(definition, ".*")
+    await broker.channel.basic_publish(b"real", routing_key=broker.rejected)
+    for _ in range(30):
+        await broker.emit(echo.name, b'{"text": "published"}')
+    await broker.channel.queue_declare("control", durable=True, arguments={"x-queue-type": "quorum"})
+    await becomes(has_control_expired)
+    assert await broker.depth(broker.rejected) == 1
+    async with broker.runtime() as worker:
+        await broker.channel.basic_publish(b'{"text": "bound"}', exchange=broker.namespace, routing_key=echo.name)
+        await wait_until_recorded(worker, 31)
