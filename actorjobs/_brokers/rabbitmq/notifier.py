@@ -344,7 +344,7 @@ class RabbitNotifier(Notifier):
                 await self._declarer.shared(connection)
 
     async def _detect_deletion(self, connection: Connection) -> None:
-        """Report a deleted delay queue. Having no consumers, it is the first to expire."""
+        """Report a deleted delay queue, which has no consumers and so expires first."""
         if not self._declarer.has_shared or await exists(connection, self.topology.delay(0)):
             return
         if not self._has_recent_deletion:
