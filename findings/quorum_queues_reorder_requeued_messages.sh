@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# RabbitMQ 3.10.8, pika 1.3.2: browsing a quorum queue changes its order. A requeued message goes behind the messages
+# RabbitMQ 3.10.8, pika 1.3.1: browsing a quorum queue changes its order. A requeued message goes behind the messages
 # that were requeued earlier, and closing a channel requeues its messages in an arbitrary order.
 #
 # Expected before running: a requeued message returns to its original position.
@@ -11,7 +11,7 @@ export HOME=$folder RABBITMQ_NODENAME=finding@localhost RABBITMQ_NODE_PORT=45722
 export RABBITMQ_MNESIA_BASE=$folder/data RABBITMQ_LOG_BASE=$folder/log RABBITMQ_ENABLED_PLUGINS_FILE=$folder/plugins
 trap 'kill $(jobs -p) 2> /dev/null; wait; "$folder/env/bin/epmd" -kill > /dev/null 2>&1; rm -rf "$folder"' EXIT
 micromamba create --quiet --yes --root-prefix "$folder/root" --prefix "$folder/env" --override-channels -c conda-forge \
-  rabbitmq-server=3.10.8 pika=1.3.2 > /dev/null
+  rabbitmq-server=3.10.8 pika=1.3.1 > /dev/null
 cd "$folder"
 PATH=$folder/env/bin:$PATH rabbitmq-server > "$folder/server" 2>&1 &
 for _ in $(seq 180); do (exec 3<> /dev/tcp/127.0.0.1/45722) 2> /dev/null && break; sleep 1; done
