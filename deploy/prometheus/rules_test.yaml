@@ -626,3 +626,23 @@ tests:
       - expr: sum by (job) (count_over_time(ALERTS{alertname="ActorjobsRunsExpiring", alertstate="firing"}[1d]))
         eval_time: 60m
         exp_samples: [{ labels: '{job="often"}', value: 35 }, { labels: '{job="rarely"}', value: 35 }]
+
+  - name: a hung queue pages or raises a ticket, although each expiry resets the age of its oldest run
+    interval: 2m
+    input_series:
+      - series: actorjobs_queue_oldest_age_seconds{job="late", actorjobs_wait_reason="queued"}
+        values: 30+120x9 0x4 30+120x9 0x4 30+120x9
+      - series: actorjobs_queue_oldest_age_seconds{job="early", actorjobs_wait_reason="queued"}
+        values: 30+120x3 0 30+120x3 0 30+120x3 0 30+120x3 0 30+120x3 0 30+120x3 0 30+120x3 0
+      - series: actorjobs_runs_total{job="early", actorjobs_run_state="expired"}
+        values: 0x3 1x4 2x4 3x4 4x4 5x4 6x4 7
+      - { series: 'actorjobs_worker_slots_limit{job="late"}', values: 1x40 }
+      - { series: 'actorjobs_worker_slots_limit{job="early"}', values: 1x40 }
+      - { series: 'actorjobs_worker_slots{job="late", actorjobs_slot_state="busy"}', values: 1x40 }
+      - { series: 'actorjobs_worker_slots{job="early", actorjobs_slot_state="busy"}', values: 1x40 }
+    promql_expr_test:
+      - expr: group by (job, alertname) (ALERTS{alertname=~"Actorjobs(QueueStuck|RunsExpiring)", alertstate="firing"})
+        eval_time: 46m
+        exp_samples:
+          - { labels: '{job="late", alertname="ActorjobsQueueStuck"}', value: 1 }
+          - { labels: '{job="early", alertname="ActorjobsRunsExpiring"}', value: 1 }
