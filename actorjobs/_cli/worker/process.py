@@ -52,7 +52,7 @@ logger = logging.getLogger("actorjobs.worker")
 T = TypeVar("T")
 
 EXIT_FORCED = 3
-"""The exit status after a second signal, or if the startup could not be canceled."""
+"""The exit status after a second signal, or if a canceled startup did not stop in time."""
 
 FORCE_STOP_TIMEOUT = 8.0
 STARTUP_CLEANUP_TIMEOUT = 5.0
@@ -273,6 +273,7 @@ class _WorkerProcess:
         self._is_signaled = False
         self._is_forced = False
         self._opening_task: asyncio.Task[Any] | None = None
+        self._has_startup_deadline = False
         self._is_started = False
         self._is_draining = False
         self._notifier = notifier
@@ -319,14 +320,14 @@ class _WorkerProcess:
 
     async def _open_runtime(self) -> bool:
         """Open the runtime, or return `False` if the process must stop first."""
-        if self._stop.is_set():
+        if self._has_startup_deadline:
             return False
         task = self._opening_task = asyncio.current_task()
         try:
             with platform.watch_stop_signals(self._set_startup_deadline):
                 await self._runtime.open(only=self._options.queues, worker_process=True)
         except asyncio.CancelledError:
-            if task is None or not self._stop.is_set():
+            if task is None or not self._has_startup_deadline:
                 raise
             task.uncancel()
             return False
@@ -342,14 +343,18 @@ class _WorkerProcess:
         return status
 
     def _set_startup_deadline(self) -> None:
-        """Exit after the grace period if the startup blocks the loop or ignores cancellation.
+        """Exit after the grace period if the canceled startup has not ended.
 
         This can be called from any thread.
         """
+        if self._has_startup_deadline:
+            return
+        self._has_startup_deadline = True
 
         def exit_if_starting() -> None:
             if not self._is_started:
-                logger.error("The startup could not be canceled, probably because Runtime(context=...) blocks; exiting")
+                logger.error("The startup did not stop in time. Runtime(context=...) may be blocking or slow to exit.")
+                self._is_forced = True  # Stopping the subprocesses may unblock the main thread, which then exits first.
                 _exit_now(EXIT_FORCED)
 
         timer = threading.Timer(self._grace + STARTUP_CLEANUP_TIMEOUT, exit_if_starting)
@@ -383,16 +388,18 @@ class _WorkerProcess:
         loop.call_soon_threadsafe(self._request_stop)
 
     def _request_stop(self) -> None:
-        # Cancel only once, because a second cancellation would interrupt the cleanup.
-        if self._opening_task is not None and not self._stop.is_set():
-            self._opening_task.cancel()
+        if not self._is_started:
             self._set_startup_deadline()
+        # Cancel only once, because a second cancellation would interrupt the cleanup.
+        if self._opening_task is not None:
+            self._opening_task.cancel()
+            self._opening_task = None
         self._stop.set()
 
     def _on_time_limit(self) -> None:
         if not self._stop.is_set() and not self._is_draining:
             logger.info("Time limit reached; shutting down: grace period is %g s", self._grace)
-            self._request_stop()
+            self._stop.set()  # The startup continues, so that its failure sets the exit status.
 
     def _on_signal(self, *, has_parent: bool) -> None:
         self._request_stop()

@@ -44,6 +44,8 @@ async def services():
     except asyncio.CancelledError:
         record("canceled")
         raise
+    if os.environ.get("FAIL"):
+        raise ConnectionError("The service is down")
     yield
     await asyncio.sleep(0)
     record("exited")
@@ -119,6 +121,14 @@ def test_second_signal_cancels_a_waiting_context(shell: Shell, events: Path) -> 
     worker.terminate()
     assert worker.wait(60) == 3
     assert events.read_text().splitlines() == ["waiting", "canceled"]
+
+
+def test_time_limit_does_not_hide_a_failed_startup(shell: Shell, events: Path) -> None:
+    worker = shell.start("worker", "--burst", "--time-limit=1", ACTORJOBS_GRACE="0", FAIL="1")
+    assert worker.stdout is not None
+    assert any("Time limit reached" in line for line in worker.stdout)
+    (shell.directory / "ready").touch()
+    assert worker.wait(60) == 1
 
 
 def test_blocking_context_does_not_prevent_the_exit(shell: Shell, events: Path) -> None:
