@@ -579,28 +579,26 @@ async def test_leader_tops_up_a_queue_without_consumers(site: Site) -> None:
 
 
 @pytest.mark.usefixtures("correct")
-@pytest.mark.parametrize("known_from", ["an earlier worker", "a scheduled run", "the application"])
-async def test_leader_removes_stale_notifications_without_consumers(site: Site, known_from: str) -> None:
+@pytest.mark.parametrize("known_from", ["an earlier worker", "a scheduled run"])
+async def test_leader_removes_the_stale_notifications_of_a_retired_queue(site: Site, known_from: str) -> None:
     await site.dispatch(5)
     await site.expect(ready=5, held=0, consumers=0)
     await site.client.runs.cancel_many(job="depth:gated")
-    if known_from != "an earlier worker":
-        await site.client.store._database.write(lambda connection: connection.execute(queues.delete()))
     if known_from == "a scheduled run":
+        await site.client.store._database.write(lambda connection: connection.execute(queues.delete()))
         await site.client.dispatch(quick.options(delay=48 * HOUR))
-    await site.serve(1, queue="b", jobs=JOBS if known_from == "the application" else [elsewhere])
+    await site.serve(1, queue="b", jobs=[elsewhere])
     await site.expect(ready=0, held=0, consumers=0)
 
 
 @pytest.mark.usefixtures("correct")
 async def test_removal_of_stale_notifications_keeps_published_jobs(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    checks: list[int] = []
+    checks: list[str] = []
     remove_stale = depth_module.DepthReconciler._remove_stale
 
-    async def record_check(reconciler: depth_module.DepthReconciler, queue: str, messages: int) -> None:
-        await remove_stale(reconciler, queue, messages)
-        if queue == "work":
-            checks.append(messages)
+    async def record_check(reconciler: depth_module.DepthReconciler, queue: str) -> None:
+        await remove_stale(reconciler, queue)
+        checks.append(queue)
 
     monkeypatch.setattr(depth_module.DepthReconciler, "_remove_stale", record_check)
     for depth in (3, 6):
@@ -610,13 +608,13 @@ async def test_removal_of_stale_notifications_keeps_published_jobs(site: Site, m
         await site.dispatch(2)
         await site.expect(ready=depth, held=0, consumers=0)
     await site.client.runs.cancel_many(job="depth:gated")
-    leader = await site.serve(1, queue="b")
-    await until(lambda: checks.count(2) >= 5)
+    leader = await site.serve(1, queue="b", jobs=[elsewhere])
+    await until(lambda: checks.count("work") >= 5)
     await leader.close()
-    for _ in range(2):
-        properties = (await site.channel.basic_get(site.work, no_ack=True)).header.properties
-        assert properties.message_type == quick.name
-        assert (properties.headers or {}).get("x-delivery-count", 0) in (0, 1, 2)
+    await site.expect(ready=6, held=0, consumers=0)
+    properties = (await site.channel.basic_get(site.work, no_ack=True)).header.properties
+    assert properties.message_type == quick.name
+    assert (properties.headers or {}).get("x-delivery-count", 0) in (0, 1)
 
 
 @pytest.mark.long
