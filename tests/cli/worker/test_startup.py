@@ -17,7 +17,7 @@ from tests.support.processes import children_of, is_alive
 pytestmark = pytest.mark.slow
 
 APP = """
-import asyncio, ctypes, os, pathlib
+import asyncio, ctypes, os
 from contextlib import asynccontextmanager
 import actorjobs as aj
 
