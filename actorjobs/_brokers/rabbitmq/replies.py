@@ -9,6 +9,8 @@ import re
 
 _RESOURCE_LIMIT = re.compile(r"(connection|queue|exchange) limit .* is reached")
 _CHANNEL_LIMIT = re.compile(r"number of channels opened .* has reached|reached maximum .* consumers per channel")
+# RabbitMQ 3.10 names the home node, and 4.3.6 reports a timeout.
+_NODE_DOWN = re.compile(r"home node|failed to perform operation on queue .* due to timeout")
 _REFUSED_EXCHANGE = re.compile(r"access to exchange '(?P<name>[^']+)'")
 _INEQUIVALENT = re.compile(
     r"inequivalent arg '(?P<argument>[^']+)'.*received (?:the value )?(?P<expected>.*?)(?: of type '[^']+')? "
@@ -28,7 +30,7 @@ def is_channel_limit(reply: str) -> bool:
 
 def is_node_down(reply: str) -> bool:
     """Return `True` if a queue's node is down, which has the same code as a missing queue."""
-    return "home node" in reply
+    return bool(_NODE_DOWN.search(reply))
 
 
 def parse_refused_exchange(reply: str) -> str | None:
