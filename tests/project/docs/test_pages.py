@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from tests.brokers.topologies import forget
-from tests.project.docs.blocks import blocks_of, inline_code_of
+from tests.project.docs.blocks import inline_code_of
 from tests.project.docs.command_line import check_mention
 from tests.support import ROOT
 from tests.support.seaweedfs import s3_server
@@ -52,15 +52,6 @@ def test_every_code_block_works(page: str, tmp_path: Path) -> None:
     if sys.version_info < (needed := NEEDS_PYTHON.get(page, (3, 11))):
         pytest.skip(f"needs Python {needed[0]}.{needed[1]}")
     perform(page, tmp_path, seconds=500)
-
-
-def test_quickstart_prints_its_greeting(tmp_path: Path) -> None:
-    blocks = blocks_of((ROOT / "README.md").read_text(encoding="utf-8"))
-    [source] = [block.text for block in blocks if block.file == "hello.py"]
-    (tmp_path / "hello.py").write_text(source, encoding="utf-8")
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("ACTORJOBS_")}
-    output = subprocess.check_output([sys.executable, "hello.py"], cwd=tmp_path, env=environment, text=True)
-    assert output == "Hello, Ada!\n"
 
 
 @pytest.mark.long

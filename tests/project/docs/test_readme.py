@@ -17,6 +17,7 @@ from uuid import uuid4
 import aio_pika
 import httpx
 import pytest
+from sqlalchemy import text
 
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq.topology import Topology
@@ -38,9 +39,9 @@ class Process:
     popen: subprocess.Popen[bytes]
     log: Path
 
-    def has_logged(self, text: str) -> bool:
+    def has_logged(self, message: str) -> bool:
         assert self.popen.poll() is None, f"{self.popen.args!r} has exited."
-        return text.encode() in self.log.read_bytes()
+        return message.encode() in self.log.read_bytes()
 
 
 @contextmanager
@@ -61,25 +62,49 @@ def clean_environment() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not name.startswith(("ACTORJOBS_", "OTEL_"))}
 
 
-async def send_request(curl: list[str], port: int) -> httpx.Response:
+def save_files(directory: Path) -> None:
+    for block in blocks_of(README):
+        if block.file:
+            (directory / block.file).parent.mkdir(parents=True, exist_ok=True)
+            (directory / block.file).write_text(block.text, encoding="utf-8")
+
+
+async def send_request(curl: str, port: int) -> httpx.Response:
     """Send the request of a curl command, without depending on curl."""
-    _, url, *arguments = curl
+    _, url, *arguments = shlex.split(curl, comments=True)
     options = dict(zip(arguments[::2], arguments[1::2], strict=True))
     name, value = options["-H"].split(": ")
     url = url.replace("localhost:8000", f"http://127.0.0.1:{port}")
     async with httpx.AsyncClient(timeout=TIMEOUT_SECONDS, trust_env=False) as client:
-        return await client.post(url, headers={name: value}, content=options["-d"])
+        method = "POST" if "-d" in options else "GET"
+        return await client.request(method, url, headers={name: value}, content=options.get("-d"))
+
+
+async def sign_up(post: str, get: str, port: int) -> str:
+    """Send the README's requests, wait until the run has succeeded, and return its ID."""
+    response = await send_request(post, port)
+    assert response.status_code == 202
+    run_id: str = response.json()["run"]
+    assert (await send_request(get, port)).status_code == 404
+    get = get.replace("RUN", run_id)
+    assert (await send_request(get.replace("acme", "globex"), port)).status_code == 404
+
+    async def has_succeeded() -> bool:
+        return bool((await send_request(get, port)).json()["state"] == "succeeded")
+
+    await becomes(has_succeeded)
+    assert (await send_request(get, port)).json()["progress"]["message"] == "Sent"
+    return run_id
 
 
 @asynccontextmanager
 async def run_service(directory: Path, variables: dict[str, str]) -> AsyncIterator[str]:
-    """Follow the README until the worker logs its greeting, and yield the run's ID."""
-    blocks = blocks_of(README)
-    [source] = [block.text for block in blocks if block.file == "shop.py"]
-    [script] = [block.text for block in blocks if "uvicorn shop:app" in block.text]
-    [greeting] = [code for code in inline_code_of(README) if code.startswith("Welcome")]
-    upgrade, serve, work, curl = (shlex.split(line, comments=True) for line in script.splitlines())
-    (directory / "shop.py").write_text(source, encoding="utf-8")
+    """Follow the README, sign up twice, and yield the second run's ID."""
+    [script] = [block.text for block in blocks_of(README) if "uvicorn shop" in block.text]
+    [greeting] = [code for code in inline_code_of(README) if "Welcome to" in code]
+    *commands, post, get = script.splitlines()
+    upgrade, serve, work = (shlex.split(line, comments=True) for line in commands)
+    save_files(directory)
 
     port = free_port()
     environment = clean_environment() | variables
@@ -89,36 +114,52 @@ async def run_service(directory: Path, variables: dict[str, str]) -> AsyncIterat
     await asyncio.to_thread(subprocess.check_call, upgrade, cwd=directory, env=environment)
     with start(serve, directory, environment) as web, start(work, directory, environment) as worker:
         await until(lambda: web.has_logged("Uvicorn running"))
-        response = await send_request(curl, port)
-        assert response.status_code == 202
-        # The duplicate email rolls back the second dispatch.
-        assert (await send_request(curl, port)).status_code == 500
-        await until(lambda: worker.has_logged(greeting))
-        yield response.json()["run"]
+        await sign_up(post, get, port)
+        run_id = await sign_up(post, get, port)
+        assert worker.has_logged(greeting)
+        assert not web.has_logged("Traceback")
+        assert not worker.has_logged("Traceback")
+        yield run_id
 
 
 async def check_store(runtime: aj.Runtime, run_id: str) -> None:
     async with runtime.client():
-        run = await runtime.runs.wait(run_id)
-        assert (run.state, run.tenant, run.attempt) == ("succeeded", "acme", 2)
-        assert [run.id for run in (await runtime.runs.list(job="mail:welcome")).runs] == [run_id]
-        await becomes(runtime.schedules.list)
+        run = await runtime.runs.get(run_id)
+        assert (run.state, run.tenant) == ("succeeded", "acme")
+        async with runtime.store.engine.connect() as connection:
+            assert await connection.scalar(text("SELECT count(*) FROM users")) == 2
 
 
-async def test_life_of_a_run_and_its_test(tmp_path: Path) -> None:
-    for block in blocks_of(README):
-        if block.file in ("billing.py", "test_billing.py"):
-            (tmp_path / block.file).write_text(block.text, encoding="utf-8")
+def run_python(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, *arguments]
+    return subprocess.run(command, cwd=directory, env=clean_environment(), text=True, capture_output=True, check=True)
 
-    def run_python(*arguments: str) -> str:
-        return subprocess.check_output([sys.executable, *arguments], cwd=tmp_path, env=clean_environment(), text=True)
 
-    output = await asyncio.to_thread(run_python, "billing.py")
-    assert sorted(output.splitlines()) == ["paid", "scheduled", "{'card': '4242'} Card blocked"]
-    async with aj.Runtime(store=f"sqlite:///{tmp_path}/actorjobs.db").client() as runtime:
-        runs = await runtime.runs.list(job="charge")
-    assert {run.state: run.attempt for run in runs} == {"canceled": 0, "succeeded": 2}
-    assert "1 passed" in await asyncio.to_thread(run_python, "-m", "pytest")
+def read_output(program: str) -> list[str]:
+    """Return the lines that the README shows below a program, or in its comments."""
+    blocks = blocks_of(README)
+    for block in blocks:
+        if block.text.startswith(f"$ python {program}"):
+            return block.text.splitlines()[1:]
+    [source] = [block.text for block in blocks if block.file == program]
+    return re.findall(r"print\(.*  # (.*)", source)
+
+
+@pytest.mark.parametrize(
+    ("program", "errors"), [("hello.py", []), ("receipts.py", []), ("billing.py", ["Card blocked"])]
+)
+def test_program_prints_the_same_output_twice(program: str, errors: list[str], tmp_path: Path) -> None:
+    save_files(tmp_path)
+    for _ in range(2):
+        result = run_python(tmp_path, program)
+        assert result.stdout.splitlines() == read_output(program)
+        assert result.stderr.count("Traceback") == len(errors)
+        assert all(error in result.stderr for error in errors)
+
+
+def test_test_passes_without_warnings(tmp_path: Path) -> None:
+    save_files(tmp_path)
+    assert "1 passed in" in run_python(tmp_path, "-m", "pytest").stdout
 
 
 async def test_service_runs_on_sqlite(tmp_path: Path) -> None:
@@ -155,7 +196,7 @@ async def has_consumer(url: str, name: str) -> bool:
 @pytest.mark.slow
 @pytest.mark.skipif(program() is None, reason="rotel is not installed. It may have no wheel for this platform.")
 @pytest.mark.parametrize("protocol", ["grpc", "http/protobuf"])
-async def test_dispatch_and_attempts_form_one_trace(protocol: str, tmp_path: Path) -> None:
+async def test_dispatch_and_attempt_form_one_trace(protocol: str, tmp_path: Path) -> None:
     endpoint, use_http = (code.split("=") for code in inline_code_of(README) if code.startswith("OTEL_"))
     assert endpoint[1] == "http://localhost:4317"  # The standard port for gRPC.
     with receiving(tmp_path) as receiver:
@@ -165,12 +206,12 @@ async def test_dispatch_and_attempts_form_one_trace(protocol: str, tmp_path: Pat
         variables["OTEL_BSP_SCHEDULE_DELAY"] = "50"  # Don't wait five seconds for each export.
 
         async with run_service(tmp_path, variables) as run_id:
-            await until(lambda: len(find_spans(receiver, run_id)) >= 3)
+            await until(lambda: len(find_spans(receiver, run_id)) >= 2)
         send, *attempts = sorted(find_spans(receiver, run_id), key=lambda span: span.kind != "PRODUCER")
 
     assert (send.name, send.service) == ("send mail:welcome", "shop-web")
     expected = ("process mail:welcome", "shop", send.trace_id, send.span_id)
-    assert [(span.name, span.service, span.trace_id, span.parent_id) for span in attempts] == [expected] * 2
+    assert [(span.name, span.service, span.trace_id, span.parent_id) for span in attempts] == [expected]
 
 
 def find_spans(receiver: Receiver, run_id: str) -> list[Received]:
