@@ -80,7 +80,8 @@ def _print_instructions(
             register["schedule"] = schedule
         print_json({"files": [str(path) for path in written], "register": register})
         return
-    lines = [*(f"Wrote {path}" for path in written), "", f"Register {names.job} in your runtime:", ""]
+    lines = [f"Wrote {path}" for path in written]
+    lines += ["", f"Register {names.job} in your runtime, unless jobs= already lists its package:", ""]
     schedules = f", schedules=[..., {schedule}]" * has_schedule
     lines += [f"    {statement}", f"    Runtime(jobs=[..., {names.function}]{schedules})"]
     if queue != DEFAULT_QUEUE:
