@@ -38,6 +38,8 @@ precedence over `ACTORJOBS_<NAME>`.
 _MAX_FILE_LENGTH = 8192
 _MIN_SIMILARITY = 0.7
 """The `difflib` similarity at which a variable counts as a misspelled setting."""
+_COMMON_GUESSES = {"database_url": "store_url", "db_url": "store_url"}
+"""Wrong names that do not resemble the setting that they stand for."""
 
 logger = logging.getLogger("actorjobs")
 
@@ -199,7 +201,7 @@ def _warn_about_misspellings(variables: tuple[str, ...]) -> None:
     setting_names = {*Settings.model_fields, *(f"{name}_file" for name in FROM_FILES)}
     for variable in variables:
         name = variable.removeprefix(PREFIX).lower()
-        suggestion = closest_match(name, setting_names, _MIN_SIMILARITY)
+        suggestion = _COMMON_GUESSES.get(name) or closest_match(name, setting_names, _MIN_SIMILARITY)
         if name not in setting_names and suggestion:
             logger.warning("%s is not a setting. Did you mean %s%s?", variable, PREFIX, suggestion.upper())
 

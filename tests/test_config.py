@@ -71,3 +71,12 @@ async def test_broker_needs_a_store_from_any_source(
         (tmp_path / "pyproject.toml").write_text(f"[tool.actorjobs]\nstore_url = '{DEFAULT_STORE}'")
     arguments = {"argument": DEFAULT_STORE, "function": lambda: DEFAULT_STORE}
     check_store_is_explicit(aj.Runtime(store=arguments.get(source)).settings)
+
+
+@pytest.mark.parametrize("variable", ["ACTORJOBS_DATABASE_URL", "ACTORJOBS_DB_URL"])
+def test_database_variable_suggests_the_store_url(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, variable: str
+) -> None:
+    monkeypatch.setenv(variable, URL)
+    assert load_settings().store_url != URL
+    assert f"{variable} is not a setting. Did you mean ACTORJOBS_STORE_URL?" in caplog.messages

@@ -193,9 +193,21 @@ def test_shell_completion_suggests_commands(shell: Shell) -> None:
 
 
 @pytest.mark.slow
+def test_db_upgrade_reports_its_outcome(cli: Cli, every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def upgrade() -> str:
+        return cli.json("db", "upgrade", "--store", every_url)["outcome"]
+
+    upgrade()
+    assert upgrade() == "unchanged"
+    monkeypatch.setattr("actorjobs._cli.deploy.db.HEAD", "9999")  # The stored version now looks outdated.
+    assert upgrade() == "upgraded"
+
+
+@pytest.mark.slow
 def test_db_commands_check_upgrade_and_print_the_schema(cli: Cli) -> None:
     assert cli("db", "check")[0] == 1
-    assert cli("db", "upgrade")[:2] == (0, f"sqlite:///{Path.cwd()}/actorjobs.db: schema is up to date ({HEAD})\n")
+    for outcome in ("created a new store", "schema is already up to date"):
+        assert cli("db", "upgrade")[:2] == (0, f"sqlite:///{Path.cwd()}/actorjobs.db: {outcome} ({HEAD})\n")
     assert cli("db", "check")[0] == 0
     assert cli.json("db", "current") == {
         "version": HEAD,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 import typer
 
@@ -24,10 +24,20 @@ T = TypeVar("T")
 
 @app.command()
 def upgrade(app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """Upgrade the schema to the version that this release requires."""
+    """Upgrade the schema to the version that this release requires.
+
+    The output says whether the schema was created, upgraded, or unchanged.
+    """
     settings = _resolve_settings(app_name)
-    _with_store(settings, Store.migrate)
-    _print_version(HEAD, settings, as_json)
+    outcome, version = _with_store(settings, _migrate)
+    url = redact_store_url(settings.store_url)
+    description = {
+        "created": "created a new store",
+        "upgraded": "upgraded the schema",
+        "unchanged": "schema is already up to date",
+    }[outcome]
+    result = {"version": version, "needed": HEAD, "store": url, "outcome": outcome}
+    print_result(result, f"{url}: {description} ({version})", as_json)
 
 
 @app.command()
@@ -63,6 +73,18 @@ def check(app_name: AppOption = None, as_json: JsonOption = False) -> None:
 def sql(app_name: AppOption = None) -> None:
     """Print the SQL that creates the schema, so that you can apply it manually."""
     typer.echo(upgrade_sql(_resolve_settings(app_name).store_url))
+
+
+async def _migrate(store: Store) -> tuple[Literal["created", "upgraded", "unchanged"], str]:
+    """Upgrade the schema, and return the outcome and the resulting version."""
+    previous = await store.schema_version()
+    was_interrupted = previous == HEAD and bool(await store.missing_indexes())
+    await store.migrate()
+    if previous is None:
+        return "created", HEAD
+    if previous < HEAD or was_interrupted:
+        return "upgraded", HEAD
+    return "unchanged", previous
 
 
 def _print_version(version: str | None, settings: Settings, as_json: bool) -> None:

@@ -237,7 +237,7 @@ def redact_url(url: URL, file: str | None = None) -> str:
     """Render a URL without its password, and with the absolute path of its `file`."""
     if file is not None:
         url = url.set(database=Path(file).absolute().as_posix())
-    secrets = {name: "hidden" for name in url.query if "password" in name}  # Such as `sslpassword`.
+    secrets = {name: "hidden" for name in url.query if "passw" in name.lower()}  # Also `sslpassword` and `passwd`.
     text = url.update_query_dict(secrets).render_as_string(hide_password=True)
     # SQLAlchemy 2.1 percent-encodes the path, which is necessary only if it contains URL syntax.
     return text if file is None or set(str(url.database)) & set("%?@") else unquote(text)

@@ -8,6 +8,7 @@ import textwrap
 import time
 
 import pytest
+from sqlalchemy import make_url
 
 from actorjobs._model.run import shorten_id
 from tests.cli.conftest import Cli, Shell
@@ -69,8 +70,16 @@ def test_id_is_never_truncated(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> Non
     assert shorten_id(run_id) in cli("runs", "list")[1].split()
 
 
-def test_empty_list(cli: Cli) -> None:
-    assert cli("runs", "list")[1] == "No runs found.\n"
+def test_empty_list_names_the_store(cli: Cli) -> None:
+    assert cli("runs", "list")[1] == f"No runs found in {cli.json('db', 'current')['store']}.\n"
+
+
+def test_empty_list_hides_passwords(cli: Cli, postgres_url: str) -> None:
+    url = make_url(postgres_url).update_query_dict({"sslpassword": "secret-canary"})
+    url = url.set(password=url.password or "secret-canary")
+    output = cli("runs", "list", "--job", "unused", "--store", url.render_as_string(hide_password=False))[1]
+    assert output.startswith(f"No runs found in {url.drivername}://{url.username}:***@")
+    assert "secret-canary" not in output
 
 
 def test_payloads_are_redacted_and_escaped(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
