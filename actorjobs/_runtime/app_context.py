@@ -1,14 +1,17 @@
-"""Keep the application's context manager open for the lifetime of the runtime."""
+"""Keep the application's context manager open for a worker, or for inline calls."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, nullcontext
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, cast
+from weakref import WeakValueDictionary
+
+from anyio import CancelScope
 
 from actorjobs._support.annotations import get_signature
 from actorjobs._tasks import guard_cancellation, start_task
@@ -20,6 +23,9 @@ AppFactory = Callable[[], AbstractAsyncContextManager[Any]]
 """A function that takes no arguments and returns the context manager for `ctx.app`."""
 
 _EXPECTED = "Expected context to be an @asynccontextmanager function that takes no arguments"
+
+_enclosing: ContextVar[AppContext | None] = ContextVar("actorjobs_enclosing_app_context", default=None)
+"""The context whose own code is running. Handlers do not inherit this variable."""
 
 
 def check_context(factory: object) -> None:
@@ -45,11 +51,17 @@ def check_context(factory: object) -> None:
 class AppContext:
     """A wrapper that enters and exits a context manager in one dedicated task.
 
-    This allows `start` and `stop` to be called from different tasks.
+    This allows `start` and `stop` to be called from different tasks. That task gets the
+    context variables in `inherited`, or else those of the caller of `start`.
     """
 
-    def __init__(self, factory: AppFactory | None) -> None:
-        self._factory = factory or nullcontext
+    def __init__(self, factory: AppFactory | None, inherited: Context | None = None) -> None:
+        self.factory = factory or nullcontext
+        self._inherited = inherited
+        self.is_open = False
+        """Whether the context manager has been entered, and is not exiting."""
+        self.has_exited = False
+        """Whether the dedicated task has ended."""
         self._stop_requested = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self.value: Any = None
@@ -73,7 +85,9 @@ class AppContext:
             asyncio.CancelledError: This call was canceled.
         """
         entered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._task = task = start_task(self._hold_open(entered), name="app context", context=copy_context())
+        context = copy_context() if self._inherited is None else self._inherited
+        self._task = task = start_task(self._hold_open(entered), name="app context", context=context)
+        task.add_done_callback(self._mark_exited)
         try:
             await asyncio.wait({task, entered}, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
@@ -94,15 +108,20 @@ class AppContext:
         """Exit the context manager, propagating its exceptions."""
         task = self._task
         self._task = None
+        self.is_open = False
         self._stop_requested.set()
         if task is not None:
             await asyncio.wait({task})
             if not task.cancelled():
                 task.result()
 
+    def _mark_exited(self, _task: object) -> None:
+        self.has_exited = True
+
     async def _hold_open(self, entered: asyncio.Future[None]) -> None:
+        _enclosing.set(self)
         inherited = copy_context()
-        manager = cast("object", self._factory())
+        manager = cast("object", self.factory())
         if not isinstance(manager, AbstractAsyncContextManager):
             if inspect.iscoroutine(manager):
                 manager.close()  # Avoid the "never awaited" warning.
@@ -111,6 +130,7 @@ class AppContext:
             for variable, value in copy_context().items():
                 if variable not in inherited or inherited[variable] is not value:
                     self._variables[variable] = value
+            self.is_open = True
             entered.set_result(None)
             try:
                 await self._stop_requested.wait()
@@ -118,5 +138,53 @@ class AppContext:
                 logger.error("The application context's task was canceled. Exiting the context.")
                 raise
             finally:  # Inline handlers must not get resources that are closed.
+                self.is_open = False
                 self.value = None
                 self._variables.clear()
+
+
+class InlineAppContexts:
+    """The application contexts for calls to `perform_envelope` outside a worker.
+
+    Calls that overlap on an event loop share one context, as a worker's handlers do.
+    Otherwise, the first call to finish could close a global resource that others use.
+    """
+
+    def __init__(self) -> None:
+        self._by_loop = WeakValueDictionary[asyncio.AbstractEventLoop, _SharedContext]()
+
+    def use(self, factory: AppFactory | None) -> AbstractAsyncContextManager[AppContext]:
+        """Return a context manager that keeps the application context open."""
+        if factory is None:
+            return nullcontext(AppContext(None))
+        enclosing = _enclosing.get()
+        if enclosing is not None and enclosing.factory is factory and not enclosing.has_exited:
+            return nullcontext(enclosing)  # The context's own code would otherwise wait for itself.
+        return self._by_loop.setdefault(asyncio.get_running_loop(), _SharedContext()).use(factory)
+
+
+class _SharedContext:
+    """A reference-counted context. The first user enters it, and the last user exits it."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._users = 0
+        self._context = AppContext(None)
+
+    @asynccontextmanager
+    async def use(self, factory: AppFactory) -> AsyncGenerator[AppContext]:
+        self._users += 1
+        try:
+            async with self._lock:
+                if not self._context.is_open:
+                    await self._context.stop()  # Another user may have been canceled while entering it.
+                    # A shared context must not inherit the first user's tenant or trace.
+                    self._context = AppContext(factory, Context())
+                    await self._context.start()
+            yield self._context
+        finally:
+            self._users -= 1
+            if self._users == 0:
+                with CancelScope(shield=True):
+                    async with self._lock:
+                        await self._context.stop()

@@ -11,7 +11,9 @@ import asyncio
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
+from contextvars import copy_context
 from dataclasses import replace
+from functools import partial
 from random import Random, SystemRandom
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 from weakref import WeakSet
@@ -39,6 +41,7 @@ from actorjobs._jobs.dispatch.routing import (
     with_step_key,
     with_step_keys,
 )
+from actorjobs._jobs.handler.context import running_context
 from actorjobs._jobs.handler.logs import parse_keep_logs
 from actorjobs._jobs.middleware import DispatchMiddleware, Hooks, Middleware, Observer
 from actorjobs._jobs.options.defaults import JobDefaults
@@ -48,7 +51,7 @@ from actorjobs._jobs.policy import Guard, Policy
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import Accepted, Attempt, Envelope, Run
 from actorjobs._model.transaction import Transaction
-from actorjobs._runtime.app_context import AppContext, AppFactory, check_context
+from actorjobs._runtime.app_context import AppFactory, InlineAppContexts, check_context
 from actorjobs._runtime.arguments import check_envelope_list, check_list, check_mapping, check_schedules, check_tenants
 from actorjobs._runtime.notebook import close_orphaned_runtimes
 from actorjobs._runtime.opening import RetryingOpener
@@ -262,6 +265,7 @@ class Runtime(DispatchMixin, Dispatcher):
         self._closing: RuntimeSession | None = None  # The same session, while `close` is running.
         self._loop_thread: int | None = None  # Set once the session has connected.
         self._opener = RetryingOpener()
+        self._inline_contexts = InlineAppContexts()
         _runtimes.add(self)
 
     def _reset_after_fork(self) -> None:
@@ -999,8 +1003,11 @@ class Runtime(DispatchMixin, Dispatcher):
         The handler runs with payload validation, middleware, and the envelope's tenant
         and trace context. It gets a single attempt, nothing is recorded, and
         `isolation=` is ignored. Exceptions from the handler propagate to the caller.
-        The runtime need not be open, but the handler gets `ctx.app` and the context
-        variables of `context=` only while the pools are running.
+
+        The runtime need not be open. Unless a worker has entered `context=`, this
+        method enters it, and exits it after the call. Concurrent and nested calls on
+        one event loop share the context until the last call ends. Exceptions from
+        entering or exiting it propagate too.
 
         Args:
             envelope: The envelope to perform.
@@ -1018,15 +1025,18 @@ class Runtime(DispatchMixin, Dispatcher):
         from actorjobs._runtime.inline.perform import perform_inline
 
         await self._options.guard.enqueue(envelope)
-        app_context = AppContext(None) if self._opened is None else self._opened.app_context
-        return await perform_inline(
-            self._registry.jobs[envelope.job],
-            envelope,
-            dispatcher=self,
-            app=app_context.value,
-            variables=app_context.copy_context(),
-            middleware=self._options.hooks.middleware,
+        definition = self._registry.jobs[envelope.job]
+        perform = partial(
+            perform_inline, definition, envelope, dispatcher=self, middleware=self._options.hooks.middleware
         )
+        session = self._current_session
+        if session is not None and session.app_context.is_open:
+            return await perform(app=session.app_context.value, variables=session.app_context.copy_context())
+        caller = running_context()
+        if caller is not None and self._find_parent() is not None:  # The child process has entered the context.
+            return await perform(app=caller.app, variables=copy_context())
+        async with self._inline_contexts.use(self._options.app) as app_context:
+            return await perform(app=app_context.value, variables=app_context.copy_context())
 
 
 async def declare_schedules(runtime: Runtime) -> None:

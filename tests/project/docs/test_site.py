@@ -34,6 +34,7 @@ SEARCHES = {
     "rate limit": "jobs/limits",
     "workflow": "jobs/workflows",
     "dependency injection": "jobs/dependency-injection",
+    "app context": "jobs/dependency-injection",
     "tenant": "jobs/multi-tenancy",
     "pytest": "jobs/testing",
     "fastapi": "integrations/web",
