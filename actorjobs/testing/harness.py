@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Generator, Sequence
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
@@ -52,7 +52,13 @@ class JobHarness:
     """
 
     def __init__(
-        self, *jobs: Any, store: str, namespace: str | None = None, start: datetime | None = None, **options: Any
+        self,
+        *jobs: Any,
+        store: str,
+        namespace: str | None = None,
+        start: datetime | None = None,
+        app: Any = None,
+        **options: Any,
     ) -> None:
         """Create a harness without opening its runtime.
 
@@ -63,21 +69,31 @@ class JobHarness:
                 database that your sessions use.
             namespace: The namespace. Defaults to a random name.
             start: The clock's initial time, with a time zone. Defaults to the current time.
+            app: The value of `ctx.app`, which replaces the runtime's `context`. The
+                harness does not enter or close it. Isolated jobs need `context`
+                instead, because a child process cannot share the value.
             **options: Other `Runtime` arguments, except `clock` and `broker`. With your
                 own runtime, only `context` can be replaced.
 
         Raises:
-            InvalidOption: An argument is invalid.
+            InvalidOption: An argument is invalid, or both `app` and `context` are set.
         """
         self.clock = VirtualClock(to_utc("start", start) or datetime.now(UTC))
         context = options.pop("context", None)
+        if app is not None:
+            if context is not None:
+                raise InvalidOption(
+                    "Expected either app= or context=, got both. Pass a ready value as app=, or a function that "
+                    "returns an async context manager as context=."
+                )
+            context = partial(nullcontext, app)
         settings = {"store_url": store, "broker_url": EMBEDDED, "namespace": namespace or f"test-{uuid4().hex[:12]}"}
         if not any(isinstance(job, Runtime) for job in jobs):
             self.runtime = Runtime(store=store, jobs=jobs, **options)
         elif len(jobs) > 1 or options:
             raise InvalidOption(
-                "Expected a runtime alone, with at most store=, namespace=, start=, and context=, got more "
-                "arguments. Pass other jobs and options to the runtime itself."
+                "Expected a runtime alone, with at most store=, namespace=, start=, and app= or context=, "
+                "got more arguments. Pass other jobs and options to the runtime itself."
             )
         else:
             self.runtime = next(iter(jobs))

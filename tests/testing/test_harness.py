@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from contextlib import closing
+from contextlib import closing, nullcontext
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -39,6 +39,23 @@ async def test_application_runtime_is_borrowed_and_restored(sqlite_url: str) -> 
             await harness.advance(minutes=1)
             assert [(run.id, run.result) for run in await runtime.runs.list()] == [(handle.id, 1)]
     assert (runtime.is_open, runtime.settings) == (False, settings)
+
+
+async def test_ready_app_replaces_the_context(job_harness: Any) -> None:
+    @aj.job("harness:send")
+    async def send(ctx: aj.JobContext[list[str]]) -> None:
+        ctx.app.append("sent")
+
+    outbox: list[str] = []
+    real_outbox: list[str] = []
+    runtime = aj.Runtime(jobs=[send], context=partial(nullcontext, real_outbox))
+    for target in (send, runtime):
+        async with job_harness(target, app=outbox) as harness:
+            await send.dispatch()
+            await harness.drain()
+    assert (outbox, real_outbox) == (["sent", "sent"], [])
+    with pytest.raises(aj.InvalidOption, match="either app= or context="):
+        job_harness(send, app=outbox, context=nullcontext)
 
 
 async def test_runtime_must_be_alone_and_closed(sqlite_url: str) -> None:
