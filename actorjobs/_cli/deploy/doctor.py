@@ -13,8 +13,7 @@ from actorjobs._cli.connection import AppOption, JsonOption, system_user
 from actorjobs._cli.output import cell, console, print_json, print_line
 from actorjobs._cli.schema_check import ADVICE, find_outdated
 from actorjobs._model.principal import acting_as
-from actorjobs._runtime.internals import get_store
-from actorjobs._runtime.runtime import Runtime
+from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._support.text import one_line
 from actorjobs.errors import ActorJobsError, BrokerUnavailable, InvalidOption, StoreUnavailable, TopologyMismatch
 
@@ -65,13 +64,12 @@ async def _check_store(runtime: Runtime) -> Finding:
     `Runtime.diagnose` omits this check, because the dashboard calls it regularly and
     may have a read-only role.
     """
-    store = get_store(runtime)
     try:
-        await store.dispatches.probe()
+        await get_admin(runtime).reports.check_write_access()
     except StoreUnavailable as error:
         advice = "Dispatches with these settings fail. Ignore this warning if the role is meant to be read-only."
         return Finding("store", "warning", f"cannot write: {one_line(str(error))}", advice)
-    return Finding("store", "ok", f"{store.url} is reachable; schema is up to date")
+    return Finding("store", "ok", f"{runtime.store.url} is reachable; schema is up to date")
 
 
 def _error_finding(check: str, error: ActorJobsError, advice: str) -> Finding:
