@@ -168,9 +168,13 @@ def _classify_canceled(reason: CancelReason, error: BaseException, budget: Retry
             return budget.classify_failure(to_timeout(error), Outcome.TIMED_OUT)
 
 
+def is_flow_control(error: BaseException) -> bool:
+    """Return whether `error` controls its run, directly or alone in an exception group."""
+    return isinstance(sole_error(error), FlowControl | RestartActor | WorkerIncompatible)
+
+
 def _unwrap_flow_control(error: BaseException) -> BaseException:
     """Unwrap a flow control exception that is alone in an exception group."""
-    inner = sole_error(error)
-    if isinstance(inner, FlowControl | RestartActor | WorkerIncompatible):
-        return inner
+    if is_flow_control(error):
+        return sole_error(error)
     return error
