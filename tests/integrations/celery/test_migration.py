@@ -235,6 +235,36 @@ def test_worker_extensions_are_noted_and_extreme_limits_are_migrated(run: Run, t
     assert "serializer" not in output
 
 
+BROKER_RETRIES = """
+from celery import Celery
+from kombu import Queue
+
+app = Celery("requeued", broker="memory://")
+app.conf.task_queues = [Queue("celery"), Queue("payments", queue_arguments={"x-dead-letter-exchange": "wait"})]
+
+@app.task(acks_late=True, acks_on_failure_or_timeout=False, time_limit=60)
+def export(): ...
+
+@app.task(acks_late=True, queue="payments")
+def charge(): ...
+
+@app.task(acks_late=True, time_limit=60)
+def acknowledged_after_timeout(): ...
+
+@app.task(acks_on_failure_or_timeout=False, queue="payments")
+def acknowledged_early(): ...
+"""
+
+
+@pytest.mark.slow
+def test_retries_that_rely_on_the_broker_are_noted(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "requeued.py").write_text(BROKER_RETRIES, encoding="utf-8")
+    output = run("actorjobs", "migrate", "celery", "requeued:app", "--to", "moved.py")
+    assert "requeued.py:8: A run that times out is dead-lettered" in output
+    assert "requeued.py:11: A rejected task never reaches the dead-letter exchange" in output
+    assert output.count("times out") == output.count("dead-letter exchange") == 1
+
+
 FREE_FORM = """
 from celery import Celery
 

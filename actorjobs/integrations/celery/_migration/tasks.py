@@ -122,10 +122,7 @@ def _options(task: Any, note: Note) -> Mapping[str, str]:
         note(Kind.DIFFERS, f"The bridge rejects messages serialized with {task.serializer}. Set serializer='json'.")
     if dumps_pydantic_models(task):
         note(Kind.DIFFERS, "Unlike delay(), dispatch() rejects Pydantic models. Pass model.model_dump(mode='json').")
-    if getattr(task, "retry_on_worker_lost", False):  # Celery 5.7 added this option.
-        note(Kind.DIFFERS, "Despite retry_on_worker_lost, the run is dead-lettered if only its child process dies.")
-    elif task.acks_late and task.reject_on_worker_lost:
-        note(Kind.DIFFERS, "Despite reject_on_worker_lost, the run is dead-lettered if only its child process dies.")
+    _note_lost_retries(task, note)
     options = {"queue": quote(queue_name(get_celery_queue(task))), "retry": "aj.Retry(attempts=1)"}
     options["max_size"] = "4 * 1024 * 1024"  # Celery has no size limit, so use the highest.
     if priority := run_priority(get_route(task).get("priority", task.priority), get_broker(task.app)):
@@ -149,6 +146,22 @@ def _options(task: Any, note: Note) -> Mapping[str, str]:
             options["limits"] = f"aj.Rate(1, per={seconds / float(number):g})"
         note(Kind.DIFFERS, "The rate limit applies across all workers, not per worker.")
     return options
+
+
+def _note_lost_retries(task: Any, note: Note) -> None:
+    """Report the retries that rely on Celery's worker or broker, not on `self.retry()`."""
+    if getattr(task, "retry_on_worker_lost", False):  # Celery 5.7 added this option.
+        note(Kind.DIFFERS, "Despite retry_on_worker_lost, the run is dead-lettered if only its child process dies.")
+    elif task.acks_late and task.reject_on_worker_lost:
+        note(Kind.DIFFERS, "Despite reject_on_worker_lost, the run is dead-lettered if only its child process dies.")
+    if not task.acks_late:
+        return
+    acks_on_timeout = getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)  # Celery 5.7 split the option.
+    if not acks_on_timeout:
+        note(Kind.DIFFERS, "A run that times out is dead-lettered, not requeued. To retry it, increase its attempts.")
+    queue_arguments = getattr(get_route(task)["queue"], "queue_arguments", None) or {}
+    if "x-dead-letter-exchange" in queue_arguments:
+        note(Kind.DIFFERS, "A rejected task never reaches the dead-letter exchange. To retry it, use self.retry().")
 
 
 def get_broker(app: Any) -> str:
