@@ -88,7 +88,12 @@ class Worker:
             if any(pool.load.busy for pool in self.pools):  # If no pool is busy, only settlements are pending.
                 if self.owns_process:
                     self.exit_settlements.collect()
-                logger.info("Canceling %s still in flight", plural(len(self.executor.running), "run"))
+                logger.warning(
+                    "Canceling %s still in flight. Interrupted runs will start again, even with attempts=1. To let "
+                    "them finish, increase the grace period of %g seconds with ACTORJOBS_GRACE or Runtime(grace=...).",
+                    plural(len(self.executor.running), "run"),
+                    grace,
+                )
                 cancel_work(self.pools, self.executor, CancelReason.SHUTDOWN)
                 await self._wait_until_idle(CANCEL_GRACE_SECONDS, force_stop)
         finally:  # This also runs if `stop` itself is canceled.
