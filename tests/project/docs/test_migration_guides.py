@@ -119,6 +119,23 @@ async def test_guard_rejects_the_attempt_after_a_snooze() -> None:
         assert (await handle.run()).errors[-1].message == "Interrupted"
 
 
+@pytest.mark.slow
+async def test_guarded_job_on_its_own_queue_is_not_prefetched(sqlite_url: str) -> None:
+    importer = Importer(guard=True)
+
+    @aj.job("rows:count")
+    async def count() -> None: ...
+
+    async with Fleet(sqlite_url, importer.job, count, queues={"default": 1, "imports": 1}) as fleet:
+        for _ in range(60):
+            await fleet.client.dispatch(count)
+        for _ in range(3):
+            await fleet.client.dispatch(importer.job.options(queue="imports"))
+        await fleet.start()
+        await fleet.clock.advance(200)
+    assert importer.rows == [1, 2] * 3
+
+
 @aj.job("uploads:failed")
 async def upload_failed(failure: aj.Failure) -> None:
     run = await failure.run()
