@@ -19,6 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, c
 from sqlalchemy.orm import Session
 from sqlalchemy.util import LRUCache
 
+from actorjobs._store.backends.mysql.database import pop_login_options
 from actorjobs._store.schema.tables import metadata, runs, schedules
 from actorjobs._store.sql.migrate import upgrade
 from actorjobs._store.store import Store, open_store
@@ -132,6 +133,8 @@ async def _execute_on_server(server: str, statement: str) -> None:
 def admin_engine(url: str, **options: Any) -> AsyncEngine:
     """Create an engine that is independent of any store."""
     driver = "postgresql+asyncpg" if is_postgres(url) else "mysql+asyncmy"
+    if not is_postgres(url):
+        options["connect_args"] = pop_login_options({}, tls=False) | options.get("connect_args", {})
     return create_async_engine(make_url(url).set(drivername=driver), **options)
 
 

@@ -19,14 +19,14 @@ from sqlalchemy.dialects.mysql.asyncmy import MySQLDialect_asyncmy
 from sqlalchemy.engine import URL
 from sqlalchemy.exc import DBAPIError, DisconnectionError
 
-from actorjobs._compat.databases import MySQLStartupMixin, get_transport
+from actorjobs._compat.databases import MySQLStartupMixin, get_transport, has_asyncmy_option
 from actorjobs._store.backends.mysql.dialect import LOCK_WAIT_SECONDS, STRICT
 from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.backends.mysql.inserts import MAY_RESTART, KeyTaken
 from actorjobs._store.backends.mysql.tls import pop_ssl_context
 from actorjobs._store.backends.mysql.topology import check_topology
 from actorjobs._store.backends.mysql.urls import OPTIONS
-from actorjobs._store.backends.url_options import check_no_other_options, pop_connect_timeout, read_options
+from actorjobs._store.backends.url_options import check_no_other_options, pop_choice, pop_connect_timeout, read_options
 from actorjobs._store.sql.credentials import CredentialSource
 from actorjobs._store.sql.database import WriteKind
 from actorjobs._store.sql.pooled import (
@@ -35,6 +35,7 @@ from actorjobs._store.sql.pooled import (
     pool_options,
     set_tcp_timeouts,
 )
+from actorjobs.errors import InvalidOption
 
 T = TypeVar("T")
 
@@ -199,6 +200,27 @@ def _reject_cleartext(_connection: object) -> NoReturn:
     raise ConnectionError("The server requested a cleartext password, which requires TLS. Set ssl_ca= or ssl=verify.")
 
 
+def pop_login_options(query: dict[str, Any], *, tls: bool) -> dict[str, bool]:
+    """Remove the login options from a URL's query and return the arguments for asyncmy.
+
+    asyncmy 0.2 always allows both kinds of login, whereas 0.3 requires an option for each.
+    Without TLS, a password that MySQL has not cached is encrypted with the server's public
+    key. With TLS, a server can request a cleartext token, as RDS does.
+
+    Raises:
+        InvalidOption: An option is invalid, or asyncmy is too old to disable the login.
+    """
+    defaults = {"allow_public_key_retrieval": not tls, "enable_cleartext_plugin": tls}
+    arguments: dict[str, bool] = {}
+    for name, default in defaults.items():
+        choice = pop_choice(query, name, ("true", "false"))
+        if has_asyncmy_option(name):
+            arguments[name] = default if choice is None else choice == "true"
+        elif choice == "false":
+            raise InvalidOption(f"{name}=false requires asyncmy 0.3 or later. Upgrade asyncmy, or remove the option.")
+    return arguments
+
+
 def _driver_settings(url: URL) -> tuple[URL, dict[str, Any], dict[str, Any]]:
     """Return the URL for asyncmy, its connection arguments, and the pool options.
 
@@ -215,6 +237,7 @@ def _driver_settings(url: URL) -> tuple[URL, dict[str, Any], dict[str, Any]]:
         arguments["ssl"] = context
     else:
         arguments["auth_plugin_map"] = {"mysql_clear_password": _reject_cleartext}
+    arguments |= pop_login_options(query, tls=context is not None)
     pool = pool_options(query)
     check_no_other_options(query, OPTIONS)
     return url.set(drivername="mysql+asyncmy", query={}), arguments, pool
