@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import os
 import secrets
 import sqlite3
@@ -67,6 +68,8 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
 T = TypeVar("T")
+
+logger = logging.getLogger("actorjobs.store")
 
 LOCK_TIMEOUT_SECONDS = 4.0
 """The lock timeout, short enough for a heartbeat to fail in time.
@@ -531,7 +534,26 @@ def _use_wal(connection: sqlite3.Connection, lock_timeout: float) -> None:
     SQLite does not wait for this lock, so the switch can fail immediately when several
     processes open a new file concurrently.
     """
-    _retry_while_locked(lambda: connection.execute("PRAGMA journal_mode=WAL"), time.monotonic() + lock_timeout)
+    _retry_while_locked(partial(_switch_to_wal, connection), time.monotonic() + lock_timeout)
+
+
+def _switch_to_wal(connection: sqlite3.Connection) -> None:
+    """Switch the file to WAL mode, with a warning if that affects the application's tables."""
+    [mode] = connection.execute("PRAGMA journal_mode").fetchone()
+    if mode == "wal":
+        return
+    other_tables = connection.execute(
+        "SELECT name FROM sqlite_master "
+        "WHERE type = 'table' AND name NOT GLOB 'actorjobs_*' AND name NOT GLOB 'sqlite_*'"
+    ).fetchall()
+    connection.execute("PRAGMA journal_mode=WAL")
+    if other_tables:
+        _, _, path = connection.execute("PRAGMA database_list").fetchone()
+        logger.warning(
+            "Switched %s, which also contains your application's tables, to WAL mode. A copy of the file can now "
+            "miss recent commits, so back it up with SQLite's .backup command. Stop all processes before a restore.",
+            path,
+        )
 
 
 def _retry_while_locked(call: Callable[[], object], deadline: float) -> None:
