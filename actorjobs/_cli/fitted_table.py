@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple, TypeVar
 
-from actorjobs._cli.output import cell, console, print_line
+from actorjobs._cli.output import cell, console, print_json, print_line, print_table
+
+T = TypeVar("T")
 
 SPACING = 2
 """The width of the padding and the border that each column adds."""
@@ -16,13 +18,26 @@ class Column(NamedTuple):
 
     Attributes:
         min_width: The width to which values are truncated to make room for more columns,
-            or `None` to never truncate them.
+            or `None` to never truncate them, as for IDs that other commands accept.
         rank: The order in which columns get space. Rank 0 is always shown.
     """
 
     name: str
     min_width: int | None = None
     rank: int = 0
+
+
+def print_list(
+    values: Sequence[T], columns: Sequence[Column], format_row: Callable[[T], Iterable[object]], as_json: bool = False
+) -> None:
+    """Print values as JSON, or as a fitted table with one row per value."""
+    names = [column.name for column in columns]
+    if as_json:
+        print_json(list(values))
+    elif values:
+        print_fitted_table(columns, [dict(zip(names, format_row(value), strict=True)) for value in values])
+    else:
+        print_table("", names, [])
 
 
 def print_fitted_table(columns: Sequence[Column], rows: Sequence[Mapping[str, object]]) -> None:
@@ -63,7 +78,8 @@ def _fit(full_widths: Mapping[Column, int], available: int) -> dict[Column, int]
             widths[column] = width
             available -= width + SPACING
     truncatable = [column for column in widths if column.min_width is not None]
-    for _ in range(-available):  # The columns of rank 0 overflow.
+    overflow = -available if truncatable else 0
+    for _ in range(overflow):  # The columns of rank 0 do not fit.
         widest = max(truncatable, key=lambda column: widths[column])
         widths[widest] = max(widths[widest] - 1, len(widest.name))
     for column in truncatable:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import orjson
 
@@ -20,16 +20,11 @@ if TYPE_CHECKING:
     from rich.progress import Progress
     from rich.text import Text
 
-T = TypeVar("T")
-
-NO_WRAP_COLUMNS = frozenset({"run", "batch", "state", "outcome", "attempt", "at", "event", "started", "finished"})
+NO_WRAP_COLUMNS = frozenset({"run", "state", "outcome", "attempt", "at", "event", "started", "finished"})
 """Columns that are never wrapped, even in a narrow terminal."""
 
-TRUNCATED_COLUMNS = frozenset({"job", "last error"})
-"""Columns that are truncated instead of wrapped."""
-
 FLEXIBLE_COLUMN = "last error"
-"""The column that takes whatever width remains."""
+"""The column that is truncated to whatever width remains."""
 
 PIPE_WIDTH = 10_000
 
@@ -82,20 +77,22 @@ def print_error(text: str) -> None:
     Console(stderr=True, highlight=False).print(cell(text), soft_wrap=True)
 
 
+def print_title(title: str) -> None:
+    """Print the title of a table, unless the title is empty."""
+    if title:
+        console().print(cell(title), style="bold")
+
+
 def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     """Print a table with color-coded states."""
     from rich.box import SIMPLE_HEAD
     from rich.table import Table
-    from rich.text import Text
 
-    if title:
-        console().print(Text(title, style="bold"))
+    print_title(title)
     table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
     for column in columns:
-        overflow: Literal["ellipsis", "fold"] = "ellipsis" if column in TRUNCATED_COLUMNS else "fold"
-        table.add_column(
-            column, overflow=overflow, no_wrap=column in NO_WRAP_COLUMNS | TRUNCATED_COLUMNS - {FLEXIBLE_COLUMN}
-        )
+        overflow: Literal["ellipsis", "fold"] = "ellipsis" if column == FLEXIBLE_COLUMN else "fold"
+        table.add_column(column, overflow=overflow, no_wrap=column in NO_WRAP_COLUMNS)
     for row in rows:
         cells = [cell(value) for value in row]
         if FLEXIBLE_COLUMN in columns:
@@ -103,14 +100,6 @@ def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[Any]
             cells[columns.index(FLEXIBLE_COLUMN)].no_wrap = True
         table.add_row(*cells)
     console().print(table)
-
-
-def print_list(values: Sequence[T], columns: Sequence[str], row: Callable[[T], Sequence[Any]], as_json: bool) -> None:
-    """Print values as JSON, or as a table with one row per value."""
-    if as_json:
-        print_json(list(values))
-    else:
-        print_table("", columns, map(row, values))
 
 
 def cell(value: Any) -> Text:

@@ -7,12 +7,22 @@ from typing import Any
 import typer
 
 from actorjobs._cli.connection import JsonOption, with_client
-from actorjobs._cli.output import print_list
+from actorjobs._cli.fitted_table import Column, print_list
 from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.reports import WorkerInfo
 
 app = typer.Typer(no_args_is_help=True)
+
+LIST_COLUMNS = (
+    Column("worker"),
+    Column("host", min_width=12, rank=1),
+    Column("pid", rank=2),
+    Column("queues", min_width=16),
+    Column("started", rank=4),
+    Column("last heartbeat", rank=3),
+    Column("status", min_width=20),
+)
 
 
 @app.command("list")
@@ -21,8 +31,7 @@ async def list_workers(runtime: Runtime, as_json: JsonOption = False) -> None:
     """List the active and recently dead workers with their queues and errors."""
     workers = await get_admin(runtime).reports.workers()
     workers.sort(key=lambda worker: (worker.is_dead, worker.host, worker.id))
-    columns = ("worker", "host", "pid", "queues", "started", "last heartbeat", "status")
-    print_list([_describe(worker) for worker in workers], columns, _format_row, as_json)
+    print_list([_describe(worker) for worker in workers], LIST_COLUMNS, _format_row, as_json)
 
 
 def _describe(worker: WorkerInfo) -> dict[str, Any]:

@@ -11,7 +11,8 @@ from actorjobs._admin.audit import MAX_PAGE_SIZE
 from actorjobs._admin.filters import parse_time
 from actorjobs._cli.confirm import confirm
 from actorjobs._cli.connection import JsonOption, Yes, with_client
-from actorjobs._cli.output import print_json, print_line, print_list
+from actorjobs._cli.fitted_table import Column, print_list
+from actorjobs._cli.output import print_json, print_line
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.text import plural
 
@@ -20,6 +21,16 @@ app = typer.Typer(no_args_is_help=True)
 Since = Annotated[
     str | None, typer.Option(help="Only entries since this time or age: 2h, 7d, 2026-01-31 or 2026-01-31T12:00Z.")
 ]
+
+LIST_COLUMNS = (
+    Column("at", rank=1),
+    Column("principal", min_width=10),
+    Column("via", rank=4),
+    Column("action"),
+    Column("target", min_width=44),
+    Column("runs", rank=2),
+    Column("reason", min_width=16, rank=3),
+)
 
 
 @app.command("list")
@@ -35,8 +46,7 @@ async def list_entries(
     """List the newest entries."""
     start = None if since is None else parse_time("--since", since)
     entries = await runtime.audit.list(since=start, principal=principal, action=action, limit=limit)
-    columns = ("at", "principal", "via", "action", "target", "runs", "reason")
-    print_list(entries, columns, attrgetter(*columns), as_json)
+    print_list(entries, LIST_COLUMNS, attrgetter(*(column.name for column in LIST_COLUMNS)), as_json)
 
 
 @app.command()

@@ -10,11 +10,13 @@ from typing import Annotated
 
 import typer
 
+from actorjobs._admin.diagnostics.explain import first_line
 from actorjobs._cli.confirm import print_notes
 from actorjobs._cli.connection import JsonOption, with_client
+from actorjobs._cli.fitted_table import Column, print_list
 from actorjobs._cli.manage.runs import Reason
-from actorjobs._cli.output import print_json, print_line, print_list, print_table
-from actorjobs._model.run import BatchInfo, RunState
+from actorjobs._cli.output import print_json, print_line, print_title
+from actorjobs._model.run import BatchInfo, Run, RunState
 from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.dependencies.batches import callback_batch_ids
 
@@ -23,6 +25,23 @@ app = typer.Typer(no_args_is_help=True)
 BatchId = Annotated[str, typer.Argument(metavar="BATCH", help="The batch ID.")]
 
 MAX_DEAD_LETTERS = 20
+
+LIST_COLUMNS = (
+    Column("batch"),
+    Column("name", min_width=10),
+    Column("tenant", min_width=12, rank=3),
+    Column("state"),
+    Column("done", rank=1),
+    Column("failed"),
+    Column("total", rank=2),
+    Column("created", rank=4),
+)
+RUN_COLUMNS = (
+    Column("run"),
+    Column("job", min_width=16, rank=2),
+    Column("state", rank=1),
+    Column("last error", min_width=20),
+)
 
 
 @app.command("list")
@@ -54,8 +73,15 @@ async def show(runtime: Runtime, batch_id: BatchId, as_json: JsonOption = False)
     _print_batches([info], as_json)
     for title, runs in (("Callbacks", callbacks), ("Dead letters (newest first)", dead_letters)):
         if runs:
-            rows = [(run.id, run.job, run.state, run.errors[-1].name if run.errors else run.reason) for run in runs]
-            print_table(title, ("run", "job", "state", "last error"), rows)
+            print_title(title)
+            print_list(runs, RUN_COLUMNS, _format_run)
+
+
+def _format_run(run: Run) -> Sequence[object]:
+    if not run.errors:
+        return run.id, run.job, run.state, run.reason
+    error = run.errors[-1]
+    return run.id, run.job, run.state, f"{error.name}: {first_line(error.message)}"
 
 
 @app.command()
@@ -93,8 +119,7 @@ async def retry(runtime: Runtime, batch_id: BatchId, reason: Reason = None, as_j
 
 
 def _print_batches(batches: Sequence[BatchInfo], as_json: bool) -> None:
-    columns = ("batch", "name", "tenant", "state", "done", "failed", "total", "created")
-    print_list(batches, columns, _format_row, as_json)
+    print_list(batches, LIST_COLUMNS, _format_row, as_json)
 
 
 def _format_row(batch: BatchInfo) -> Sequence[object]:

@@ -10,12 +10,21 @@ import typer
 
 from actorjobs._admin.privacy import WAIT_SECONDS, PersonalData
 from actorjobs._cli.connection import JsonOption, with_client
-from actorjobs._cli.output import print_error, print_json, print_line, print_table
+from actorjobs._cli.fitted_table import Column, print_list
+from actorjobs._cli.output import print_error, print_json, print_line, print_title
 from actorjobs._runtime.runtime import Runtime
+from actorjobs._store.admin.privacy import DataLocation
 
 app = typer.Typer(no_args_is_help=True)
 
 MAX_SHOWN = 50
+LOCATION_COLUMNS = (
+    Column("kind"),
+    Column("id"),
+    Column("job", min_width=12, rank=1),
+    Column("state", rank=2),
+    Column("found in", min_width=16),
+)
 
 Where = Annotated[
     list[str],
@@ -83,14 +92,15 @@ def _print_report(data: PersonalData, label: str, as_json: bool) -> None:
         ("Excluded (matches only part of a longer word)", data.similar),
     ):
         if locations:
-            rows = [
-                (location.kind, location.id, location.job, location.state, ", ".join(location.found_in))
-                for location in locations[:MAX_SHOWN]
-            ]
-            print_table(title, ("kind", "id", "job", "state", "found in"), rows)
+            print_title(title)
+            print_list(locations[:MAX_SHOWN], LOCATION_COLUMNS, _format_location)
         if len(locations) > MAX_SHOWN:
             print_line(f"{len(locations) - MAX_SHOWN} more not shown. Use --json to see all.")
     print_line(f"{label}: {_format_counts(data.counts)}")
+
+
+def _format_location(location: DataLocation) -> tuple[object, ...]:
+    return location.kind, location.id, location.job, location.state, ", ".join(location.found_in)
 
 
 def _format_counts(counts: dict[str, int]) -> str:

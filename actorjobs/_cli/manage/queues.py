@@ -9,7 +9,8 @@ import typer
 
 from actorjobs._cli.confirm import change, confirm
 from actorjobs._cli.connection import JsonOption, Yes, with_client, with_creating_client
-from actorjobs._cli.output import print_error, print_list
+from actorjobs._cli.fitted_table import Column, print_list
+from actorjobs._cli.output import print_error
 from actorjobs._cli.selection import Selection
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._runtime.runtime import Runtime, get_admin
@@ -21,6 +22,15 @@ from actorjobs.errors import InvalidOption
 app = typer.Typer(no_args_is_help=True)
 
 Name = Annotated[str, typer.Argument(metavar="QUEUE", help="The name of the queue.")]
+
+LIST_COLUMNS = (
+    Column("queue"),
+    Column("waiting"),
+    Column("running"),
+    Column("paused"),
+    Column("concurrency", rank=1),
+    Column("reason", min_width=12, rank=2),
+)
 
 
 @app.command("list")
@@ -116,7 +126,7 @@ def _print_queues(
         concurrency = _format_concurrency(runtime, queue, workers)
         return queue.name, waiting, queue.running, is_paused, concurrency, queue.reason
 
-    print_list(queues, ("queue", "waiting", "running", "paused", "concurrency", "reason"), format_row, as_json)
+    print_list(queues, LIST_COLUMNS, format_row, as_json)
 
 
 def _format_concurrency(runtime: Runtime, queue: QueueInfo, workers: Sequence[WorkerInfo]) -> str:

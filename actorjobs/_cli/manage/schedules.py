@@ -10,7 +10,8 @@ import typer
 
 from actorjobs._admin.filters import parse_time
 from actorjobs._cli.connection import JsonOption, with_client
-from actorjobs._cli.output import print_json, print_line, print_list, print_result
+from actorjobs._cli.fitted_table import Column, print_list
+from actorjobs._cli.output import print_json, print_line, print_result
 from actorjobs._model.cron import Cron, load_zone
 from actorjobs._model.timing import ScheduleState
 from actorjobs._runtime.runtime import Runtime, get_admin
@@ -19,6 +20,17 @@ from actorjobs._store.reports import ScheduleInfo
 app = typer.Typer(no_args_is_help=True)
 
 Name = Annotated[str, typer.Argument(metavar="SCHEDULE", help="The name of the schedule.")]
+
+LIST_COLUMNS = (
+    Column("schedule"),
+    Column("job", min_width=16, rank=2),
+    Column("tenant", min_width=12, rank=3),
+    Column("recurrence", min_width=16),
+    Column("next", rank=1),
+    Column("last", rank=5),
+    Column("missed", rank=4),
+    Column("status", min_width=16),
+)
 
 
 @app.command("list")
@@ -97,8 +109,7 @@ def next_ticks(
 async def _print_schedules(runtime: Runtime, schedules: Sequence[ScheduleInfo], as_json: bool) -> None:
     """Print schedules, with secrets redacted from their payloads."""
     redactors = await get_admin(runtime).reports.redactors()
-    columns = ("schedule", "job", "tenant", "recurrence", "next", "last", "missed", "status")
-    print_list([redactors.redact_schedule(schedule) for schedule in schedules], columns, _format_row, as_json)
+    print_list([redactors.redact_schedule(schedule) for schedule in schedules], LIST_COLUMNS, _format_row, as_json)
 
 
 def _format_row(schedule: ScheduleInfo) -> Sequence[object]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
 import textwrap
@@ -9,8 +10,10 @@ import time
 
 import pytest
 
+import actorjobs as aj
 from actorjobs._model.run import shorten_id
 from tests.cli.conftest import Cli, Shell
+from tests.support.waiting import TIMEOUT_SECONDS
 
 APP = """
     from typing import Annotated
@@ -131,3 +134,38 @@ def test_ambiguous_id_is_rejected(cli: Cli, monkeypatch: pytest.MonkeyPatch, com
     status, _, errors = cli("runs", *command.split(), shorten_id(ids[0]))
     assert status == 2
     assert all(run_id in errors for run_id in ids)
+
+
+def test_configured_application_is_not_told_to_pass_app(shell: Shell, cli: Cli) -> None:
+    dispatch(cli, "in_jan")
+    (shell.directory / "other.py").write_text(textwrap.dedent(APP).replace("[charge, collect]", "[collect]"))
+    output = cli("runs", "list", "--app", "other:runtime")[1]
+    assert "payloads of billing:charge, register" in output
+    assert "--app" not in output
+
+
+@pytest.mark.parametrize("width", [80, 120])
+def test_lists_of_failures_show_the_error_and_the_id(cli: Cli, monkeypatch: pytest.MonkeyPatch, width: int) -> None:
+    @aj.job("integrations.webhooks:deliver_to_the_endpoint_of_a_customer")
+    async def deliver(url: str) -> None:
+        raise aj.Fail("HTTP 410 from the receiver")
+
+    async def fail() -> tuple[str, str, str]:
+        async with aj.Runtime(jobs=[deliver]) as runtime:
+            async with runtime.batch("webhooks of the first week of January") as batch:
+                run = await batch.dispatch(deliver, "https://example.org/hooks/invoices")
+            await runtime.runs.wait(run.id, TIMEOUT_SECONDS)
+            [group] = await runtime.errors.list()
+            return run.id, batch.id, group.id
+
+    run_id, batch_id, group_id = asyncio.run(fail())
+    monkeypatch.setenv("COLUMNS", str(width))
+    for command, expected_id, expected_text in (
+        ("runs list --state dead_lettered", shorten_id(run_id), "HTTP 410"),
+        ("errors list", group_id, "HTTP 410"),
+        (f"batches show {batch_id}", run_id, "HTTP 410"),
+        ("batches list", batch_id, "webhooks"),
+    ):
+        [line] = (line for line in cli(*command.split())[1].splitlines() if expected_id in line.split())
+        assert expected_text in line
+        assert len(line) <= width
