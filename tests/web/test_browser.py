@@ -72,7 +72,9 @@ async def test_dead_letter_is_found_edited_and_replayed(page: Page, site: tuple[
     failed = await site[0].finished_run(-5)
     await page.get_by_role("searchbox").fill("state:dead_lettered payload.id:-5")
     await page.keyboard.press("Enter")
+    await expect(page.locator(f"#row-{failed.id} .run-note")).to_be_in_viewport(ratio=1)  # It is not clipped.
     await page.locator(f"#row-{failed.id} .open").click()
+    await expect(page.get_by_role("heading", level=1)).to_contain_text("shop:order")
     await expect(page.get_by_role("heading", name="ValueError")).to_be_visible()
     await page.get_by_role("link", name="Edit and replay").click()
     await page.get_by_role("textbox", name=re.compile("^id")).fill("5")

@@ -21,6 +21,7 @@ from actorjobs.web._live_updates import ChangeFeed
 from actorjobs.web._render.charts import sparkline
 from tests.store.databases import write_schedule
 from tests.support.rabbitmq.proxy import Proxy
+from tests.support.waiting import becomes
 from tests.web.conftest import Order, Shop, make_browser, order, slow
 
 
@@ -173,3 +174,19 @@ async def test_unknown_job_leads_the_issue_of_a_late_queue(sqlite_url: str, cloc
 async def test_retry_button_has_the_retry_icon(shop: Shop) -> None:
     await shop.finished_run(-1)
     assert re.findall(r'#i-(\w+)"[^#]*Retry 1 run', await shop.text("/")) == ["retrying"]
+
+
+async def test_retrying_runs_are_not_a_cause_of_dead_letters(sqlite_url: str) -> None:
+    @aj.job("shop:sync", retry=aj.Retry(backoff=aj.Fixed(3600)))
+    async def sync() -> None:
+        raise ConnectionError
+
+    async with aj.Runtime(store=sqlite_url, jobs=[order, sync]) as runtime:
+        await sync.dispatch()
+        await order.dispatch(Order(id=-1))
+
+        async def have_both_failed() -> bool:
+            return len(await runtime.errors.list()) == 2
+
+        await becomes(have_both_failed)
+        assert "(1 cause)" in await render(runtime)
