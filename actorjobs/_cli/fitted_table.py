@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
-from actorjobs._cli.output import cell, console, print_json, print_line, print_table
+from actorjobs._cli.output import PIPE_WIDTH, cell, console, print_json, print_line, print_table
 
 T = TypeVar("T")
 
@@ -28,16 +28,16 @@ class Column(NamedTuple):
 
 
 def print_list(
-    values: Sequence[T], columns: Sequence[Column], format_row: Callable[[T], Iterable[object]], as_json: bool = False
+    values: Sequence[T], columns: Sequence[Column], format_row: Callable[[T], Sequence[object]], as_json: bool = False
 ) -> None:
     """Print values as JSON, or as a fitted table with one row per value."""
     names = [column.name for column in columns]
     if as_json:
         print_json(list(values))
-    elif values:
+    elif values and console().width < PIPE_WIDTH:
         print_fitted_table(columns, [dict(zip(names, format_row(value), strict=True)) for value in values])
-    else:
-        print_table("", names, [])
+    else:  # Scripts get every column, whatever the values.
+        print_table("", names, map(format_row, values))
 
 
 def print_fitted_table(columns: Sequence[Column], rows: Sequence[Mapping[str, object]]) -> None:

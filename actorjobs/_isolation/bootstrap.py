@@ -186,7 +186,7 @@ def _get_context_path(factory: Callable[..., Any]) -> str:
     return require_import_name(
         factory,
         "context= must be importable, because child processes enter it too. Use a module-level function or "
-        "class, not a lambda, local function, partial, or bound method.",
+        "class, not a lambda, local function, partial, or bound method. In a JobHarness, pass it instead of app=.",
     )
 
 

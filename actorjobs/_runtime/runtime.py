@@ -52,7 +52,14 @@ from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import Accepted, Attempt, Envelope, Run
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.app_context import AppFactory, InlineAppContexts, check_context
-from actorjobs._runtime.arguments import check_envelope_list, check_list, check_mapping, check_schedules, check_tenants
+from actorjobs._runtime.arguments import (
+    check_envelope_list,
+    check_is_envelope,
+    check_list,
+    check_mapping,
+    check_schedules,
+    check_tenants,
+)
 from actorjobs._runtime.notebook import close_orphaned_runtimes
 from actorjobs._runtime.opening import RetryingOpener
 from actorjobs._runtime.session import Client, RuntimeSession, SessionOptions, retention_by_state
@@ -1016,6 +1023,7 @@ class Runtime(DispatchMixin, Dispatcher):
             The handler's result.
 
         Raises:
+            InvalidOption: `envelope` is not an `Envelope`.
             UnknownJob: The job is not registered.
             PolicyDenied: The policy does not allow dispatching the envelope.
             PayloadInvalid: The payload does not match the job's payload type.
@@ -1024,6 +1032,7 @@ class Runtime(DispatchMixin, Dispatcher):
         """
         from actorjobs._runtime.inline.perform import perform_inline
 
+        check_is_envelope(envelope)
         await self._options.guard.enqueue(envelope)
         definition = self._registry.jobs[envelope.job]
         perform = partial(
@@ -1033,7 +1042,7 @@ class Runtime(DispatchMixin, Dispatcher):
         if session is not None and session.app_context.is_open:
             return await perform(app=session.app_context.value, variables=session.app_context.copy_context())
         caller = running_context()
-        if caller is not None and self._find_parent() is not None:  # The child process has entered the context.
+        if caller is not None and is_child() and self._has_job(caller.job):  # The child has entered the context.
             return await perform(app=caller.app, variables=copy_context())
         async with self._inline_contexts.use(self._options.app) as app_context:
             return await perform(app=app_context.value, variables=app_context.copy_context())

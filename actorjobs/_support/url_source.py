@@ -27,7 +27,10 @@ _ASYNC_FUNCTION = (
     "Expected {} to be a regular function, got an async function. Use `def`. "
     "The function runs in a separate thread, so it can block or call asyncio.run()."
 )
-_SQLALCHEMY_ADVICE = "For a SQLAlchemy URL or engine.url, use url.render_as_string(hide_password=False)."
+_ADVICE = (
+    "For a SQLAlchemy URL or engine.url, use url.render_as_string(hide_password=False). "
+    "For a Pydantic URL, use str(url), and for a SecretStr, use get_secret_value()."
+)
 
 
 class BrokerUrlUnavailable(BrokerUnavailable):
@@ -144,7 +147,7 @@ class UrlSource:
             url.close()
             return InvalidOption(_ASYNC_FUNCTION.format(self._kind))
         if not isinstance(url, str):
-            return InvalidOption(f"Expected {self._name} to return a string, got {describe(url)}. {_SQLALCHEMY_ADVICE}")
+            return InvalidOption(f"Expected {self._name} to return a string, got {describe(url)}. {_ADVICE}")
         return url.strip() or self._unavailable("It returned an empty string.")
 
     def _unwrap(self, result: Future[str | ActorJobsError], timeout: float) -> str:
@@ -172,7 +175,7 @@ def parse_url_argument(kind: str, value: object) -> str | UrlSource | None:
         return value
     expected = f"Expected {kind} to be a URL string, or a function that takes no arguments and returns one"
     if not callable(value):
-        raise InvalidOption(f"{expected}, got {describe(value)}. {_SQLALCHEMY_ADVICE}")
+        raise InvalidOption(f"{expected}, got {describe(value)}. {_ADVICE}")
     if inspect.iscoroutinefunction(value):
         # A worker connects from several event loops, and an async client is bound to one.
         raise InvalidOption(_ASYNC_FUNCTION.format(kind))

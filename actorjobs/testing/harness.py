@@ -19,7 +19,7 @@ from actorjobs._admin.filters import to_utc
 from actorjobs._engine.events import Dispatched, Subscriber
 from actorjobs._runtime.app_context import AppFactory, check_context
 from actorjobs._runtime.internals import get_store
-from actorjobs._runtime.runtime import Runtime
+from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._support.clock import VirtualClock
 from actorjobs._support.framework_hooks import share_test_transaction
 from actorjobs.config import EMBEDDED
@@ -76,7 +76,8 @@ class JobHarness:
                 own runtime, only `context` can be replaced.
 
         Raises:
-            InvalidOption: An argument is invalid, or both `app` and `context` are set.
+            InvalidOption: An argument is invalid, or `app` is set together with
+                `context` or an isolated job.
         """
         self.clock = VirtualClock(to_utc("start", start) or datetime.now(UTC))
         context = options.pop("context", None)
@@ -90,6 +91,9 @@ class JobHarness:
         settings = {"store_url": store, "broker_url": EMBEDDED, "namespace": namespace or f"test-{uuid4().hex[:12]}"}
         if not any(isinstance(job, Runtime) for job in jobs):
             self.runtime = Runtime(store=store, jobs=jobs, **options)
+            isolated = [job.name for job in get_definitions(self.runtime).values() if job.isolation is not None]
+            if isolated and app is not None:
+                raise InvalidOption(f"Job {isolated[0]} is isolated, so it cannot share app=. Pass context= instead.")
         elif len(jobs) > 1 or options:
             raise InvalidOption(
                 "Expected a runtime alone, with at most store=, namespace=, start=, and app= or context=, "

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import threading
+import time
 from typing import Any
 
 import dramatiq
@@ -13,6 +15,7 @@ from dramatiq.middleware import CurrentMessage, Retries
 import actorjobs as aj
 from actorjobs.integrations.dramatiq import call_actor
 from actorjobs.testing.harness import JobHarness
+from tests.support.waiting import until
 
 broker = StubBroker()
 
@@ -181,3 +184,41 @@ async def test_actor_without_retries_can_control_its_run(signal: Exception) -> N
         handle = await call_poll.dispatch()
         await harness.advance(6)
         assert (await handle.run()).result == "ready"
+
+
+async def test_error_during_a_shutdown_does_not_dead_letter_the_run(sqlite_url: str) -> None:
+    started = threading.Event()
+
+    @dramatiq.actor(broker=StubBroker(), max_retries=0)
+    def upload() -> None:
+        started.set()
+        while aj.current_context().cancel_reason is None:
+            time.sleep(0.01)
+        raise ConnectionError
+
+    @aj.job("files:upload")
+    def call_upload() -> None:
+        call_actor(upload)
+
+    runtime = aj.Runtime(jobs=[call_upload], store=sqlite_url, grace=0)
+    async with runtime:
+        handle = await call_upload.dispatch()
+        await until(started.is_set)
+    async with runtime.client():
+        run = await runtime.runs.get(handle.id)
+    assert (run.state, run.failures) == ("queued", 0)
+
+
+async def test_last_attempt_keeps_the_original_error() -> None:
+    @dramatiq.actor(broker=StubBroker(), max_retries=0)
+    def charge() -> None:
+        raise KeyError
+
+    @aj.job("payments:charge", retry=aj.Retry(attempts=1))
+    def call_charge() -> None:
+        call_actor(charge)
+
+    async with JobHarness(call_charge, store="sqlite://") as harness:
+        handle = await call_charge.dispatch()
+        await harness.drain()
+        assert (await handle.run()).errors[-1].name == "KeyError"

@@ -139,3 +139,9 @@ async def test_context_can_perform_an_envelope_while_it_is_entered() -> None:
     await asyncio.wait_for(runtime.perform_envelope(read.envelope()), TIMEOUT_SECONDS)
     await aj.Runtime(jobs=[read]).perform_envelope(read.envelope())
     assert seen == [None, "ready", None]
+
+
+async def test_serialized_envelope_must_be_loaded_first() -> None:
+    text: Any = '{"job": "mail:send"}'
+    with pytest.raises(aj.InvalidOption, match=r"got a value of type str\. .*Envelope\.model_validate_json"):
+        await aj.Runtime().perform_envelope(text)

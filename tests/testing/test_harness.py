@@ -56,6 +56,8 @@ async def test_ready_app_replaces_the_context(job_harness: Any) -> None:
     assert (outbox, real_outbox) == (["sent", "sent"], [])
     with pytest.raises(aj.InvalidOption, match="either app= or context="):
         job_harness(send, app=outbox, context=nullcontext)
+    with pytest.raises(aj.InvalidOption, match="is isolated, so it cannot share app="):
+        job_harness(echo, app=outbox, queues={"default": aj.Queue(1, isolation="process")})
 
 
 async def test_runtime_must_be_alone_and_closed(sqlite_url: str) -> None:
