@@ -76,7 +76,7 @@ class Performer:
 
     async def _import(self, file: str) -> None:
         """Import a file and expose its names to the following blocks."""
-        name = file.removesuffix(".py").replace("/", ".")
+        name = file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
         sys.modules.pop(name, None)
         importlib.invalidate_caches()
         defined = vars(importlib.import_module(name))
