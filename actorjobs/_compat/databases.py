@@ -7,19 +7,12 @@ costs only a round trip.
 
 from __future__ import annotations
 
-from importlib import import_module
-from inspect import signature
 from typing import Any
 
 
 def get_transport(driver_connection: Any) -> Any:
     """Return a connection's asyncio transport. Neither driver exposes its socket."""
     return driver_connection._transport
-
-
-def has_asyncmy_option(name: str) -> bool:
-    """Return `True` if the installed asyncmy accepts a connection argument."""
-    return name in signature(import_module("asyncmy").connect).parameters
 
 
 class PostgresStartupMixin:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from importlib import import_module
+from inspect import signature
 from typing import Any, NoReturn, TypeVar
 
 from sqlalchemy import Connection, Engine, create_engine, event
@@ -19,7 +20,7 @@ from sqlalchemy.dialects.mysql.asyncmy import MySQLDialect_asyncmy
 from sqlalchemy.engine import URL
 from sqlalchemy.exc import DBAPIError, DisconnectionError
 
-from actorjobs._compat.databases import MySQLStartupMixin, get_transport, has_asyncmy_option
+from actorjobs._compat.databases import MySQLStartupMixin, get_transport
 from actorjobs._store.backends.mysql.dialect import LOCK_WAIT_SECONDS, STRICT
 from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.backends.mysql.inserts import MAY_RESTART, KeyTaken
@@ -211,10 +212,11 @@ def pop_login_options(query: dict[str, Any], *, tls: bool) -> dict[str, bool]:
         InvalidOption: An option is invalid, or asyncmy is too old to disable the login.
     """
     defaults = {"allow_public_key_retrieval": not tls, "enable_cleartext_plugin": tls}
+    supported = signature(import_module("asyncmy").connect).parameters
     arguments: dict[str, bool] = {}
     for name, default in defaults.items():
         choice = pop_choice(query, name, ("true", "false"))
-        if has_asyncmy_option(name):
+        if name in supported:
             arguments[name] = default if choice is None else choice == "true"
         elif choice == "false":
             raise InvalidOption(f"{name}=false requires asyncmy 0.3 or later. Upgrade asyncmy, or remove the option.")

@@ -6,12 +6,12 @@ import asyncio
 import socket
 import ssl
 from contextlib import ExitStack
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 
 import actorjobs as aj
-from actorjobs._compat.databases import has_asyncmy_option
 from actorjobs.errors import InvalidOption
 from tests.support.rabbitmq.certificates import Authority, has_openssl
 from tests.support.waiting import TIMEOUT_SECONDS
@@ -77,7 +77,7 @@ async def test_cleartext_option_has_no_effect_without_tls() -> None:
 
 async def test_url_can_forbid_public_key_retrieval() -> None:
     query = "allow_public_key_retrieval=false"
-    if has_asyncmy_option("allow_public_key_retrieval"):
+    if not version("asyncmy").startswith("0.2."):
         assert await log_in(query, PASSWORD_IS_NOT_CACHED) == b""
     else:
         with pytest.raises(InvalidOption, match=r"requires asyncmy 0\.3"):
