@@ -21,7 +21,7 @@ from actorjobs._model.run import Accepted, Envelope, ErrorInfo, Outcome, Receive
 from actorjobs._store.engine.dispatches import Notified
 from actorjobs._store.sql.database import LockTimeout, RowLocked
 from actorjobs.errors import NoRuntime, ValueRejected
-from tests.store.conformance.support import OWNER, QUEUE, ending, envelope, row_to_claim
+from tests.store.conformance.support import OWNER, QUEUE, build_settlement, envelope, row_to_claim
 from tests.support.engine import SettlingClock, build_services, new_claims
 
 caller = ContextVar("caller", default="unset")
@@ -248,7 +248,7 @@ class Writer(Subscriber):
         return self.writer.claim((ClaimRequest(queue=queue, jobs={}, limit=1, **options), owner))
 
     def succeed(self, run_id: str) -> asyncio.Future[RunState | None]:
-        return self.writer.settlements.put(ending(row_to_claim(run_id)))
+        return self.writer.settlements.put(build_settlement(row_to_claim(run_id)))
 
     async def _claim_due(self, requests: Sequence[ClaimRequest], owner: str) -> Any:
         self.owners.append(owner)
@@ -364,7 +364,7 @@ class TestSettlements:
         self, writes: Writer, outcome: Outcome, reason: str
     ) -> None:
         error = ErrorInfo(name="ValueError", message="\0")
-        settlement = ending(row_to_claim("a", max_attempts=1), outcome, result="1", error=error, log="text")
+        settlement = build_settlement(row_to_claim("a", max_attempts=1), outcome, result="1", error=error, log="text")
         writes.settlements.responses = [ValueRejected("Too long.")]
         state = await writes.writer.settlements.put(settlement)
         decision = replace(settlement.decision, reason=reason)

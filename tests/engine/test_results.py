@@ -14,7 +14,7 @@ from actorjobs._engine.results import Results
 from actorjobs._model.run import Observation, RunState
 from actorjobs._support.pacing import MAX_POLL_INTERVAL, MIN_POLL_INTERVAL
 from actorjobs.errors import NoRuntime
-from tests.store.conformance.support import ending, row_to_claim
+from tests.store.conformance.support import build_settlement, row_to_claim
 from tests.support.engine import SettlingClock
 
 
@@ -70,8 +70,8 @@ async def waits(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Waits]:
 async def test_final_settlement_wakes_all_callers_of_its_run_without_a_query(waits: Waits) -> None:
     callers = [await waits.start(run_id) for run_id in "aab"]
     for state in (RunState.RETRYING, None):
-        waits.results.settled(ending(row_to_claim("b")), state)
-    waits.results.settled(ending(row_to_claim("a")), RunState.DEAD_LETTERED)
+        waits.results.settled(build_settlement(row_to_claim("b")), state)
+    waits.results.settled(build_settlement(row_to_claim("a")), RunState.DEAD_LETTERED)
     await waits.real_time.settle()
     assert (callers[0].result(), callers[1].result(), callers[2].done(), waits.queries) == (True, True, False, [])
 
@@ -132,7 +132,7 @@ async def test_timeout_on_either_clock_ends_only_its_own_wait(waits: Waits, cloc
     assert not impatient.done()
     await getattr(waits, clock_name).advance(0.25)
     assert (impatient.result(), patient.done()) == (False, False)
-    waits.results.settled(ending(row_to_claim("a")), RunState.SUCCEEDED)
+    waits.results.settled(build_settlement(row_to_claim("a")), RunState.SUCCEEDED)
     await waits.real_time.settle()
     assert patient.result()
 
@@ -145,7 +145,7 @@ async def test_run_is_no_longer_polled_without_a_caller(waits: Waits) -> None:
 
 
 async def test_wait_that_starts_just_after_a_wake_up_is_kept(waits: Waits) -> None:
-    settlement = ending(row_to_claim("a"))
+    settlement = build_settlement(row_to_claim("a"))
     await waits.start("a")
     waits.results.settled(settlement, RunState.DEAD_LETTERED)
     caller = await waits.start("a")

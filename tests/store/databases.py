@@ -103,7 +103,7 @@ def is_postgres(url: str) -> bool:
     return make_url(url).get_backend_name() in ("postgres", "postgresql")
 
 
-async def emptied(url: str) -> None:
+async def delete_all_rows(url: str) -> None:
     """Delete every row."""
     statements = [f"DELETE FROM {table}" for table in metadata.tables]
     if is_postgres(url):  # Use one round trip, because most tests start with this.
@@ -158,13 +158,13 @@ class Stores:
     def __init__(self, stack: AsyncExitStack) -> None:
         self._stack = stack
 
-    async def made(self, url: str, *, clock: Clock | None = None, **options: Any) -> Store:
+    async def create(self, url: str, *, clock: Clock | None = None, **options: Any) -> Store:
         store = await open_store(url, namespace="default", clock=clock or SystemClock(), **options)
         self._stack.push_async_callback(store.close)
         return store
 
-    async def opened(self, url: str, *, clock: Clock | None = None, **options: Any) -> Store:
-        store = await self.made(url, clock=clock, **options)
+    async def open(self, url: str, *, clock: Clock | None = None, **options: Any) -> Store:
+        store = await self.create(url, clock=clock, **options)
         await store.open()
         return store
 
@@ -259,7 +259,7 @@ SECRET = "s3cr3t-w0rd"
 
 async def is_unavailable(stores: Stores, url: str) -> str:
     """Assert that opening the store fails without revealing `SECRET`, and return the message."""
-    store = await stores.made(url)
+    store = await stores.create(url)
     with pytest.raises(StoreUnavailable) as raised:
         await store.open()
     assert SECRET not in str(raised.value)

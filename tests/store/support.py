@@ -15,7 +15,7 @@ from actorjobs._model.run import Outcome, RunState
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.store import Store
-from tests.store.conformance.support import JOB, QUEUE, end, taken
+from tests.store.conformance.support import JOB, QUEUE, claim_new_run, end
 
 
 def define(name: str = JOB, **options: Any) -> Definition:
@@ -27,12 +27,12 @@ def define(name: str = JOB, **options: Any) -> Definition:
     return get_definition(perform)
 
 
-def knowing(job: Definition) -> Cipher:
+def build_cipher(job: Definition) -> Cipher:
     """Return the `cipher=` of a store whose process has this job."""
     return Cipher(jobs={job.name: job})
 
 
-def encrypting() -> Cipher:
+def build_encrypting_cipher() -> Cipher:
     """Return the `cipher=` of a store with an encryption key of its own."""
     return Cipher(aj.Keys(aj.Keys.generate()))
 
@@ -67,7 +67,7 @@ async def record_step(store: Store, claim: Claim, name: str = "charge", kind: st
 
 async def end_with_journal(store: Store, outcome: Outcome, delay: float = 0.0, **fields: Any) -> Claim:
     """Create a run whose first attempt records a step. A failure is permanent."""
-    claim = await taken(store, **fields)
+    claim = await claim_new_run(store, **fields)
     await record_step(store, claim)
     await end(store, claim, outcome, delay=delay, permanent=True)
     return claim
@@ -75,7 +75,7 @@ async def end_with_journal(store: Store, outcome: Outcome, delay: float = 0.0, *
 
 async def fail_with_compensation(store: Store, compensation_state: str = "done", **fields: Any) -> Claim:
     """Create a dead letter that has compensated for its only step, or has tried to."""
-    claim = await taken(store, **fields)
+    claim = await claim_new_run(store, **fields)
     await record_step(store, claim)
     await record_step(store, claim, "refund", "compensation", seq=1, state=compensation_state)
     await end(store, claim, Outcome.FAILED, permanent=True)

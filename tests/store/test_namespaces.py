@@ -27,7 +27,7 @@ from actorjobs._support.clock import Clock, SystemClock, VirtualClock
 from actorjobs.errors import RunNotFound
 from tests.store.conformance import OpenStore, StoreSuite
 from tests.store.conformance.features.schedules import put, schedule
-from tests.store.conformance.support import OWNER, QUEUE, accepted, brought_to, envelope, take, worker
+from tests.store.conformance.support import OWNER, QUEUE, create_run_in, envelope, insert_runs, take, worker
 from tests.store.databases import opening
 from tests.store.test_conformance import InRealTime, OnMariadb, OnPostgres, OnSqlite
 
@@ -43,21 +43,21 @@ async def populate(store: Store) -> None:
     await store.workers.register(worker("neighbor-dead"))
     await store.workers.declare_dead(await store.workers.list(["neighbor-dead"]))
     await put(store, schedule("a"), schedule("b"), is_declared=True)
-    in_state = {state: (await brought_to(store, state)).id for state in RunState}
-    await accepted(store, envelope())
+    in_state = {state: (await create_run_in(store, state)).id for state in RunState}
+    await insert_runs(store, envelope())
     await take(store, "neighbor-gone")
     keyed = envelope(idempotency_key="key")
     for key, expires_in in (("key", timedelta(days=36500).total_seconds()), ("unused", 1)):
         address = RunKey(job=keyed.job, key=key)
         await store.inbox.send([Message(id=new_id(), recipient=address, name="m", value="1", expires_in=expires_in)])
-    await accepted(store, envelope(), envelope(expires_in=1), keyed, envelope(tenant="acme"))
-    await accepted(store, *(envelope(after=[After(id=run_id)]) for run_id in in_state.values()))
+    await insert_runs(store, envelope(), envelope(expires_in=1), keyed, envelope(tenant="acme"))
+    await insert_runs(store, *(envelope(after=[After(id=run_id)]) for run_id in in_state.values()))
     for is_sealed in (False, True):
         batch = await store.batches.open(new_id(), "import", tenant="acme")
         if is_sealed:
             await store.batches.seal(batch)
         else:
-            await accepted(store, envelope(batch=batch, tenant="acme"))
+            await insert_runs(store, envelope(batch=batch, tenant="acme"))
     parent = in_state[RunState.SCHEDULED]
     child = in_state[RunState.SUCCEEDED]
     async with store.engine.begin() as connection:
@@ -157,7 +157,7 @@ async def test_ids_of_another_namespace_are_not_found(every_url: str) -> None:
     async with opening(every_url) as open_store:
         store, neighbor = [await open_store(name, SystemClock()) for name in ("default", NEIGHBOR)]
         batch = await neighbor.batches.open(new_id(), "import", tenant="acme")
-        [member] = await accepted(neighbor, envelope(batch=batch, tenant="acme"))
+        [member] = await insert_runs(neighbor, envelope(batch=batch, tenant="acme"))
         await neighbor.sessions.begin("digest", "ann", "token-mac", timedelta(days=1))
         alias = new_id()
         async with neighbor.engine.begin() as connection:

@@ -37,14 +37,14 @@ from actorjobs.errors import (
 from tests.store.conformance.features.uniqueness import dispatch_duplicate, unique
 from tests.store.conformance.support import (
     EVERYTHING,
-    accepted,
-    brought_to,
+    build_settlement,
     cancel_run,
-    ending,
+    claim_new_run,
+    create_run_in,
     envelope,
     expire,
+    insert_runs,
     take,
-    taken,
     worker,
 )
 from tests.store.databases import (
@@ -63,7 +63,7 @@ from tests.support.waiting import polling
 
 @pytest.fixture
 async def store(stores: Stores, any_url: str) -> Store:
-    return await stores.opened(any_url)
+    return await stores.open(any_url)
 
 
 @pytest.fixture
@@ -132,7 +132,7 @@ async def test_every_url_variant_works(stores: Stores, any_url: str) -> None:
         queries = ["", "?ssl=off"]
     address = any_url.partition("://")[2]
     for scheme, query in product(schemes, queries):
-        store = await stores.opened(f"{scheme}://{address}{query}")
+        store = await stores.open(f"{scheme}://{address}{query}")
         async with AsyncSession(store.engine) as session:
             [inside] = await store.dispatches.insert_all([envelope()], session)
             await session.commit()
@@ -177,7 +177,7 @@ async def test_only_data_errors_raise_value_rejected(store: Store, any_url: str)
             with pytest.raises(kind) as raised:
                 await perform(lambda connection, code=code: connection.execute(text(template.format(code))))
             assert type(raised.value) is kind, code
-        await accepted(store, envelope())
+        await insert_runs(store, envelope())
 
 
 # --- Schema ----------------------------------------------------------------------------------------------------------
@@ -193,7 +193,7 @@ async def empty_url(any_server: str) -> AsyncGenerator[str]:
 
 @pytest.mark.quick_everywhere
 async def test_empty_database_is_outdated_until_upgraded(stores: Stores, empty_url: str) -> None:
-    store = await stores.made(empty_url)
+    store = await stores.create(empty_url)
     assert await store.schema_version() is None
     with pytest.raises(SchemaOutdated, match="actorjobs db upgrade"):
         await store.open()
@@ -201,15 +201,15 @@ async def test_empty_database_is_outdated_until_upgraded(stores: Stores, empty_u
         await store.migrate()
         await store.open()
         assert await store.schema_version() == HEAD
-    await accepted(store, envelope())
+    await insert_runs(store, envelope())
 
 
 async def test_incompatible_newer_schema_is_rejected(stores: Stores, empty_url: str) -> None:
-    store = await stores.made(empty_url)
+    store = await stores.create(empty_url)
     await store.migrate()
     async with store.engine.begin() as connection:
         await connection.execute(text(f"UPDATE {VERSION_TABLE} SET version_num = '9999'"))
-    await accepted(await stores.opened(empty_url), envelope())
+    await insert_runs(await stores.open(empty_url), envelope())
     async with store.engine.begin() as connection:
         await connection.execute(text("UPDATE actorjobs_identity SET oldest_compatible = '9999'"))
     for attempt in (store.open, store.migrate):
@@ -233,10 +233,10 @@ async def read_server_time(connection: AsyncConnection) -> datetime:
 
 
 async def test_timestamps_use_database_clock(stores: Stores, any_url: str, admin: AsyncEngine) -> None:
-    store = await stores.opened(any_url, clock=SkewedClock())
+    store = await stores.open(any_url, clock=SkewedClock())
     registered_at = await store.workers.register(worker())
-    claim = await taken(store, expires_in=60)
-    [state] = await store.attempts.settle([ending(claim, Outcome.FAILED)])
+    claim = await claim_new_run(store, expires_in=60)
+    [state] = await store.attempts.settle([build_settlement(claim, Outcome.FAILED)])
     assert state is RunState.RETRYING
     assert await expire(store, 10) == []
     await store.workers.heartbeat("worker-1")
@@ -288,8 +288,8 @@ async def test_uncommitted_key_does_not_block_other_dispatches(
     async with hold_key(store, admin, key):
         keyed = asyncio.create_task(store.dispatches.insert([envelope(idempotency_key=key)]))
         for number in range(5):  # Dispatch without a key and with other keys.
-            await accepted(store, envelope())
-            await accepted(store, envelope(idempotency_key=f"other-{number}"))
+            await insert_runs(store, envelope())
+            await insert_runs(store, envelope(idempotency_key=f"other-{number}"))
         assert not keyed.done()
     [result] = await keyed
     assert isinstance(result, Accepted)
@@ -303,7 +303,7 @@ async def test_wait_for_uncommitted_key_times_out(
     async with hold_key(store, admin, key):
         [result] = await store.dispatches.insert([envelope(idempotency_key=key)])
         assert isinstance(result, StoreUnavailable)
-    await accepted(store, envelope(idempotency_key=key))
+    await insert_runs(store, envelope(idempotency_key=key))
     if admin.dialect.name != "postgresql":
         async with store.engine.connect() as connection:
             assert (await connection.execute(text("SELECT @@innodb_lock_wait_timeout"))).scalar_one() == 5
@@ -347,7 +347,7 @@ async def test_rolled_back_transaction_cannot_be_committed(store: Store) -> None
             await connection.execute(text("SET SESSION innodb_snapshot_isolation = ON"))
             await connection.rollback()
         await connection.execute(text("SELECT count(*) FROM actorjobs_runs"))
-        await accepted(store, envelope(idempotency_key="k"))
+        await insert_runs(store, envelope(idempotency_key="k"))
         with pytest.raises(TransactionRolledBack, match="Retry the transaction from the beginning"):
             await store.dispatches.insert_all([envelope(idempotency_key="k")], connection)
         with pytest.raises(PendingRollbackError):
@@ -356,8 +356,8 @@ async def test_rolled_back_transaction_cannot_be_committed(store: Store) -> None
 
 
 async def test_locked_runs_are_skipped(store: Store, admin: AsyncEngine) -> None:
-    locked, free = await accepted(store, envelope(priority=9), envelope())
-    [expiring] = await accepted(store, envelope(queue="other", expires_in=0))
+    locked, free = await insert_runs(store, envelope(priority=9), envelope())
+    [expiring] = await insert_runs(store, envelope(queue="other", expires_in=0))
     async with admin.begin() as connection:
         for run_id in (locked, expiring):  # Lock one at a time, or the server may lock the whole small table.
             await connection.execute(select(runs.c.id).where(runs.c.id == run_id).with_for_update())
@@ -374,7 +374,7 @@ async def test_locked_runs_are_skipped(store: Store, admin: AsyncEngine) -> None
 
 
 async def test_run_being_reopened_is_not_purged(store: Store, admin: AsyncEngine) -> None:
-    run = await brought_to(store, RunState.CANCELED)
+    run = await create_run_in(store, RunState.CANCELED)
     await asyncio.sleep(0.01)
     async with admin.begin() as connection:
         await connection.execute(update(runs).where(runs.c.id == run.id).values(state="queued", finished_at=None))
@@ -398,9 +398,9 @@ async def _deadlocks(admin: AsyncEngine) -> int:
 @pytest.mark.quick_everywhere
 async def test_concurrent_settles_all_complete(stores: Stores, any_url: str, admin: AsyncEngine) -> None:
     """Settle the same runs in different orders, with claims and sweeps, for at least two seconds."""
-    open_stores = [await stores.opened(any_url) for _ in range(3)]
+    open_stores = [await stores.open(any_url) for _ in range(3)]
     before = await _deadlocks(admin)
-    await accepted(open_stores[0], *(envelope(max_attempts=10_000) for _ in range(60)))
+    await insert_runs(open_stores[0], *(envelope(max_attempts=10_000) for _ in range(60)))
     shared: list[Claim] = []
     done = [0]
     deadline = time.monotonic() + 2
@@ -414,7 +414,7 @@ async def test_concurrent_settles_all_complete(stores: Stores, any_url: str, adm
             done[0] += sum(
                 state is not None
                 for state in await store.attempts.settle(
-                    [ending(claim, random.choice([Outcome.FAILED, Outcome.INTERRUPTED])) for claim in claims]
+                    [build_settlement(claim, random.choice([Outcome.FAILED, Outcome.INTERRUPTED])) for claim in claims]
                 )
             )
             await asyncio.sleep(0)
@@ -443,7 +443,7 @@ async def test_concurrent_settles_all_complete(stores: Stores, any_url: str, adm
 
 @pytest.mark.long
 async def test_concurrent_keyed_inserts_all_complete(stores: Stores, any_url: str, admin: AsyncEngine) -> None:
-    open_stores = [await stores.opened(any_url) for _ in range(3)]
+    open_stores = [await stores.open(any_url) for _ in range(3)]
     before = await _deadlocks(admin)
     random = Random(7)
     for round in range(12 if is_postgres(any_url) else 3):
@@ -513,7 +513,7 @@ async def _list(store: Store) -> None:
 # The oldest supported SQLAlchemy closes some connections only during garbage collection.
 @pytest.mark.filterwarnings("ignore:The garbage collector is trying to clean up")
 async def test_canceled_callers_leak_no_connection(store: Store, admin: AsyncEngine) -> None:
-    await accepted(store, envelope())
+    await insert_runs(store, envelope())
     random = Random(7)
     operations: list[Callable[[Store], Coroutine[Any, Any, object]]] = [_dispatch, _dispatch_with_key, take, _list]
     for _ in range(40):
@@ -522,7 +522,7 @@ async def test_canceled_callers_leak_no_connection(store: Store, admin: AsyncEng
         caller.cancel()
         with suppress(asyncio.CancelledError):
             await caller
-    [run_id] = await accepted(store, envelope())
+    [run_id] = await insert_runs(store, envelope())
     assert (await store.runs.get(run_id)).id == run_id, "a query must not receive the result of a canceled query"
     if admin.dialect.name == "postgresql":
         query = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state LIKE 'idle in%'"
@@ -543,7 +543,7 @@ async def test_open_duplicate_delays_no_run_and_starts_after_the_commit(
     store: Store, admin: AsyncEngine, on_conflict: Any, isolation: str
 ) -> None:
     rule = Unique(while_="queued", on_conflict=on_conflict)
-    [waiting] = await accepted(store, unique(rule))
+    [waiting] = await insert_runs(store, unique(rule))
     async with admin.execution_options(isolation_level=isolation).begin() as tx:
         [deferred] = await store.dispatches.insert_all([unique(rule)], tx)
         assert await dispatch_duplicate(store, unique(rule)) == waiting
@@ -559,9 +559,9 @@ async def test_open_debounce_blocks_no_settlement(
     store: Store, admin: AsyncEngine, outcome: Outcome, isolation: str
 ) -> None:
     rule = Unique(while_="queued", on_conflict="replace")
-    await accepted(store, unique(rule))
+    await insert_runs(store, unique(rule))
     [started] = await take(store)
-    settlements = [ending(started, outcome), ending(await taken(store))]
+    settlements = [build_settlement(started, outcome), build_settlement(await claim_new_run(store))]
     async with admin.execution_options(isolation_level=isolation).begin() as tx:
         await store.dispatches.insert_all([unique(rule)], tx)
         states = await store.attempts.settle(settlements, skip_locked=True)

@@ -13,7 +13,7 @@ from actorjobs._jobs.registry import Registry
 from actorjobs._model.claims import NextAttempt, Settlement
 from actorjobs._model.run import Envelope, Outcome, RunState, new_traceparent
 from actorjobs._worker.failure_callbacks import CallbackReporter, attach_callback
-from tests.store.conformance.support import ending, row_to_claim
+from tests.store.conformance.support import build_settlement, row_to_claim
 from tests.support.engine import RecordingNotifier
 
 
@@ -33,7 +33,7 @@ def registry() -> Registry:
 
 
 def dead_letter(**fields: Any) -> Settlement:
-    return ending(row_to_claim("a", **{"job": "callbacks:export", **fields}), Outcome.FAILED, permanent=True)
+    return build_settlement(row_to_claim("a", **{"job": "callbacks:export", **fields}), Outcome.FAILED, permanent=True)
 
 
 def build_callback(registry: Registry, settlement: Settlement) -> Envelope:
@@ -64,8 +64,8 @@ def test_each_dead_letter_of_a_run_has_its_own_idempotency_key(registry: Registr
 @pytest.mark.parametrize(
     "settlement",
     [
-        pytest.param(ending(row_to_claim("a", job="callbacks:export"), Outcome.FAILED), id="retry"),
-        pytest.param(ending(row_to_claim("a", job="callbacks:export"), Outcome.CANCELED), id="canceled"),
+        pytest.param(build_settlement(row_to_claim("a", job="callbacks:export"), Outcome.FAILED), id="retry"),
+        pytest.param(build_settlement(row_to_claim("a", job="callbacks:export"), Outcome.CANCELED), id="canceled"),
         pytest.param(dead_letter(job="callbacks:alert"), id="no callback"),
         pytest.param(dead_letter(job="unknown"), id="unknown job"),
         pytest.param(dead_letter(baggage=1), id="corrupt run"),

@@ -20,7 +20,7 @@ from actorjobs._engine.observers import Observers
 from actorjobs._jobs.middleware import Observer
 from actorjobs._model.run import Accepted, ErrorInfo, Outcome
 from tests.conftest import MakeRuntime
-from tests.store.conformance.support import JOB, QUEUE, ending, envelope, row_to_claim
+from tests.store.conformance.support import JOB, QUEUE, build_settlement, envelope, row_to_claim
 from tests.support.engine import SettlingClock
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
@@ -327,8 +327,8 @@ async def test_attempts_are_observed_with_their_run_state_and_redacted_error(clo
     error = ErrorInfo(name="ValueError", message="Rejected password=" + "hunter2")
     observers = Observers([seen.append], clock)
     observers.started(claim, None)
-    observers.settled(ending(claim, Outcome.FAILED, error=error, seconds=1.5), aj.RunState.RETRYING)
-    observers.settled(ending(claim), None)
+    observers.settled(build_settlement(claim, Outcome.FAILED, error=error, seconds=1.5), aj.RunState.RETRYING)
+    observers.settled(build_settlement(claim), None)
     await observers.close()
     stale = aj.types.Observation(
         event="stale", at=clock.now(), run_id="a", job=JOB, queue=QUEUE, tenant="acme", batch="import", attempt=2

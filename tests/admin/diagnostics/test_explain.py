@@ -19,10 +19,10 @@ from tests.store.conformance.support import (
     EVERYTHING,
     JOB,
     QUEUE,
-    accepted,
-    brought_to,
+    create_run_in,
     envelope,
-    noted,
+    insert_runs,
+    save_update,
     statements,
     take,
 )
@@ -33,7 +33,7 @@ NOW = datetime(2026, 5, 1, 12, tzinfo=UTC)
 
 @pytest.fixture
 async def run(stores: Stores, sqlite_url: str) -> Run:
-    store = await stores.opened(sqlite_url, clock=VirtualClock(NOW))
+    store = await stores.open(sqlite_url, clock=VirtualClock(NOW))
     [accepted] = await store.dispatches.insert([Envelope(job="mail:send", queue="mail")])
     assert not isinstance(accepted, Exception)
     return await store.runs.get(accepted.run_id)
@@ -67,10 +67,10 @@ def explain_run(run: Run, *workers: WorkerInfo, ahead: int = 0, **queue: Any) ->
 
 async def test_unresponsive_worker_is_not_active(stores: Stores, sqlite_url: str) -> None:
     clock = VirtualClock(NOW)
-    store = await stores.opened(sqlite_url, clock=clock)
+    store = await stores.open(sqlite_url, clock=clock)
     await store.workers.register(worker())
     await store.workers.update_metadata("w1", worker().metadata or WorkerMetadata())
-    [run_id] = await accepted(store, envelope(job="mail:send", queue="mail"))
+    [run_id] = await insert_runs(store, envelope(job="mail:send", queue="mail"))
     run = await store.runs.get(run_id)
     statuses = [get_status(run, await load_snapshot(store, [run]))]
     await clock.advance(seconds=60)
@@ -80,10 +80,10 @@ async def test_unresponsive_worker_is_not_active(stores: Stores, sqlite_url: str
 
 async def test_run_that_reports_progress_is_not_stuck(stores: Stores, sqlite_url: str) -> None:
     clock = VirtualClock(NOW)
-    store = await stores.opened(sqlite_url, clock=clock)
+    store = await stores.open(sqlite_url, clock=clock)
     await store.workers.register(worker())
     await store.workers.update_metadata("w1", WorkerMetadata(jobs={JOB: 1}, queues={QUEUE: 1}))
-    running, _ = await accepted(store, envelope(), envelope())
+    running, _ = await insert_runs(store, envelope(), envelope())
     [claim] = await take(store, "w1", limit=1)
     assert claim.run_id == running
 
@@ -94,16 +94,16 @@ async def test_run_that_reports_progress_is_not_stuck(stores: Stores, sqlite_url
 
     await clock.advance(seconds=120)
     assert await may_be_stuck()
-    assert await noted(store, claim.fence, "progress", '{"fraction":0.5}')
+    assert await save_update(store, claim.fence, "progress", '{"fraction":0.5}')
     assert not await may_be_stuck()
     await clock.advance(seconds=120)
     assert await may_be_stuck()
 
 
 async def test_snapshot_query_count_is_independent_of_run_count(stores: Stores, sqlite_url: str) -> None:
-    store = await stores.opened(sqlite_url)
+    store = await stores.open(sqlite_url)
     await store.limits.set("tenant=acme", lambda _: Rule(concurrency=0))
-    for run_id in await accepted(store, *(envelope(queue=f"queue-{n}") for n in range(5))):
+    for run_id in await insert_runs(store, *(envelope(queue=f"queue-{n}") for n in range(5))):
         await write_limit(store, run_id, "tenant=acme")
     runs = (await store.runs.list(EVERYTHING, limit=100, cursor=None)).runs
     query_counts: list[int] = []
@@ -248,10 +248,10 @@ async def test_gives_no_start_estimate_while_a_limit_is_paused(run: Run) -> None
 
 
 async def test_replayed_run_names_its_replacement(stores: Stores, sqlite_url: str) -> None:
-    store = await stores.opened(sqlite_url)
-    dead = await brought_to(store, RunState.DEAD_LETTERED)
+    store = await stores.open(sqlite_url)
+    dead = await create_run_in(store, RunState.DEAD_LETTERED)
     assert "runs retry" in explain_run(dead)[1]
-    [replay] = await accepted(store, await store.runs.envelope(dead.id))
+    [replay] = await insert_runs(store, await store.runs.envelope(dead.id))
     snapshot = RunSnapshot(now=NOW, workers=(), queues={}, recovery=await store.runs.recovery(dead.id))
     reasons = "\n".join(explain(await store.runs.get(dead.id), snapshot).reasons)
     assert f"run {replay} has superseded it" in reasons

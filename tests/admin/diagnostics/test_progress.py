@@ -10,7 +10,7 @@ from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from tests.admin.diagnostics.test_explain import NOW, worker
-from tests.store.conformance.support import JOB, QUEUE, accepted, envelope, noted, take
+from tests.store.conformance.support import JOB, QUEUE, envelope, insert_runs, save_update, take
 from tests.store.databases import Stores
 
 METADATA = WorkerMetadata(jobs={JOB: 1}, queues={QUEUE: 1})
@@ -23,7 +23,7 @@ def clock() -> VirtualClock:
 
 @pytest.fixture
 async def store(stores: Stores, every_url: str, clock: VirtualClock) -> Store:
-    store = await stores.opened(every_url, clock=clock)
+    store = await stores.open(every_url, clock=clock)
     await store.workers.register(worker())
     await store.workers.update_metadata("w1", METADATA)
     return store
@@ -39,7 +39,7 @@ async def find_mentions(store: Store, run_id: str) -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize("activity", ["progress", "step"])
 async def test_warns_an_hour_after_the_last_progress(store: Store, clock: VirtualClock, activity: str) -> None:
-    [run_id] = await accepted(store, envelope())
+    [run_id] = await insert_runs(store, envelope())
     [claim] = await take(store, "w1")
     await clock.advance(seconds=3599)
     assert await find_mentions(store, run_id) == []
@@ -47,7 +47,7 @@ async def test_warns_an_hour_after_the_last_progress(store: Store, clock: Virtua
     assert await find_mentions(store, run_id) == [("progress", "warning")]
 
     if activity == "progress":
-        assert await noted(store, claim.fence, "progress", '{"fraction":0.5}')
+        assert await save_update(store, claim.fence, "progress", '{"fraction":0.5}')
     else:
         step = Entry(name="charge", kind=StepKind.STEP, state=StepState.DONE, seq=1)
         assert await store.journal.save([(claim.fence, step)]) == [True]
@@ -58,7 +58,7 @@ async def test_warns_an_hour_after_the_last_progress(store: Store, clock: Virtua
 
 
 async def test_run_that_another_check_names_is_reported_once(store: Store, clock: VirtualClock) -> None:
-    run_id, waiting_id = await accepted(store, envelope(), envelope())
+    run_id, waiting_id = await insert_runs(store, envelope(), envelope())
     await take(store, "w1", limit=1)
     await clock.advance(seconds=7200)
     assert await find_mentions(store, run_id) == [(f"queue {QUEUE}", "error")]

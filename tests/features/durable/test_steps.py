@@ -31,7 +31,7 @@ from tests.features.durable.effects import (
     report,
     run_to_completion,
 )
-from tests.store.conformance.support import QUEUE, end, take, taken
+from tests.store.conformance.support import QUEUE, claim_new_run, end, take
 from tests.support.waiting import TIMEOUT_SECONDS
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
@@ -408,7 +408,7 @@ async def test_record_step_in_makes_a_transaction_take_effect_once(every_url: st
 async def test_earlier_attempt_of_the_same_worker_cannot_record_a_step_in_a_transaction(every_url: str) -> None:
     async with aj.Runtime(store=every_url, jobs=[note]).client() as client:
         store = client.store
-        first = await taken(store, queue=QUEUE)
+        first = await claim_new_run(store, queue=QUEUE)
         await end(store, first, aj.types.Outcome.FAILED)
         [second] = await take(store, first.owner)
         entry = Entry("book", "step", "done")
@@ -420,7 +420,7 @@ async def test_earlier_attempt_of_the_same_worker_cannot_record_a_step_in_a_tran
 async def test_earlier_attempt_can_neither_save_an_entry_nor_reject_a_message(every_url: str) -> None:
     async with aj.Runtime(store=every_url, jobs=[note]).client() as client:
         store = client.store
-        first = await taken(store, queue=QUEUE)
+        first = await claim_new_run(store, queue=QUEUE)
         await end(store, first, aj.types.Outcome.FAILED)
         [second] = await take(store, first.owner)
         entry = Entry("approval", "wait")
@@ -431,7 +431,7 @@ async def test_earlier_attempt_can_neither_save_an_entry_nor_reject_a_message(ev
 async def test_transaction_replaces_only_a_pending_entry_or_its_own(every_url: str) -> None:
     async with aj.Runtime(store=every_url, jobs=[note]).client() as client:
         store = client.store
-        first = await taken(store, queue=QUEUE)
+        first = await claim_new_run(store, queue=QUEUE)
         entry = Entry("book", "step", "done", seq=1)
         async with store.engine.begin() as tx:
             versions = (Entry("book", "step"), entry, entry, entry._replace(seq=2))

@@ -11,23 +11,23 @@ from tests.store.conformance.support import (
     QUEUE,
     StoreFixtures,
     Travel,
-    accepted,
-    brought_to,
+    create_run_in,
     envelope,
+    insert_runs,
 )
 
 
 class Counting(StoreFixtures):
     async def test_empty_store_has_no_backlog(self, store: Store, foreign: Store) -> None:
-        await accepted(foreign, envelope())
+        await insert_runs(foreign, envelope())
         assert await store.queues.backlog() == Backlog()
 
     @pytest.mark.quick_everywhere
     async def test_backlog_counts_runs_by_queue_and_state(self, store: Store, travel: Travel) -> None:
         await store.queues.declare(["idle"])
         for state in RunState:
-            await brought_to(store, state, queue=f"of-{state}")
-        await accepted(store, envelope(), envelope(), envelope(delay=30))
+            await create_run_in(store, state, queue=f"of-{state}")
+        await insert_runs(store, envelope(), envelope(), envelope(delay=30))
         await travel(20.0)
         backlog = await store.queues.backlog()
         assert backlog.scheduled == 2
@@ -44,17 +44,17 @@ class Counting(StoreFixtures):
     @pytest.mark.quick_everywhere
     async def test_ready_count_covers_all_queues_priorities_and_partitions(self, store: Store, foreign: Store) -> None:
         await store.queues.declare(["idle", QUEUE])
-        await accepted(foreign, envelope())
+        await insert_runs(foreign, envelope())
         for state in RunState:
-            await brought_to(store, state, queue=f"of-{state}")
+            await create_run_in(store, state, queue=f"of-{state}")
         runs = [envelope(priority=0), envelope(priority=9), envelope(), envelope(delay=3600)]
-        await accepted(store, *runs)
+        await insert_runs(store, *runs)
         await self.limit(store, runs[2].id, "customer=7")
         assert await store.queues.ready() == {"of-queued": 1, QUEUE: 3}
 
     async def test_backlog_age_counts_from_due_time(self, store: Store, travel: Travel) -> None:
-        await accepted(store, envelope(delay=30))
-        retrying = await brought_to(store, RunState.RETRYING)  # due in a minute
+        await insert_runs(store, envelope(delay=30))
+        retrying = await create_run_in(store, RunState.RETRYING)  # due in a minute
         await travel(70.0)
         queues = (await store.queues.backlog()).queues
         assert queues[QUEUE] == QueueCounts(ready=1, oldest_age=40.0)

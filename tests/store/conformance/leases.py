@@ -21,14 +21,14 @@ from tests.store.conformance.support import (
     OWNER,
     StoreFixtures,
     Travel,
-    accepted,
+    build_settlement,
+    claim_new_run,
     end,
-    ending,
     envelope,
-    noted,
+    insert_runs,
+    save_update,
     settle,
     take,
-    taken,
     worker,
 )
 
@@ -148,7 +148,7 @@ class Leasing(StoreFixtures):
         assert sorted(owner for owners in declared for owner in owners) == sorted(f"worker-{n}" for n in range(10))
 
     async def test_dead_workers_are_purged_unless_they_own_runs(self, store: Store, travel: Travel) -> None:
-        await taken(store, "owner-of-a-run")
+        await claim_new_run(store, "owner-of-a-run")
         for owner in ("owner-of-a-run", "owner-of-nothing"):
             await store.workers.register(worker(owner))
         await store.workers.declare_dead(await store.workers.list())
@@ -163,7 +163,7 @@ class Leasing(StoreFixtures):
     async def test_blocking_run_is_listed(self, store: Store, peer: Store) -> None:
         await store.workers.register(worker())
         await store.workers.register(worker("worker-2"))
-        claim = await taken(store)
+        claim = await claim_new_run(store)
         await store.workers.set_blocking_run(OWNER, claim.run_id)
         await store.workers.set_blocking_run("unknown", claim.run_id)
         assert {info.id: info.blocking_run_id for info in await peer.workers.list()} == {
@@ -178,10 +178,10 @@ class Leasing(StoreFixtures):
         await store.workers.register(worker())
         await store.workers.register(worker("worker-2"))
         await foreign.workers.register(worker("theirs"))
-        lost = await taken(store, max_attempts=3)
-        await taken(store, "worker-2")
-        await taken(foreign, "theirs")
-        finished = await taken(store)
+        lost = await claim_new_run(store, max_attempts=3)
+        await claim_new_run(store, "worker-2")
+        await claim_new_run(foreign, "theirs")
+        finished = await claim_new_run(store)
         await end(store, finished)
         assert list(await peer.attempts.lost(10)) == []
         await store.workers.declare_dead([info for info in await store.workers.list() if info.id == OWNER])
@@ -189,24 +189,24 @@ class Leasing(StoreFixtures):
 
     async def test_runs_of_unregistered_workers_are_lost(self, store: Store) -> None:
         await store.workers.register(worker())
-        claim = await taken(store)
+        claim = await claim_new_run(store)
         await store.workers.unregister(OWNER)
         assert [run.fence for run in await store.attempts.lost(10)] == [claim.fence]
 
     async def test_runs_of_unknown_workers_are_lost(self, store: Store) -> None:
-        claim = await taken(store, "unknown")
+        claim = await claim_new_run(store, "unknown")
         assert [run.fence for run in await store.attempts.lost(10)] == [claim.fence]
 
     async def test_lost_runs_are_listed_oldest_first(self, store: Store, travel: Travel) -> None:
         claims: list[Claim] = []
         for number in (3, 1, 2):
-            claims.append(await taken(store, f"worker-{number}"))
+            claims.append(await claim_new_run(store, f"worker-{number}"))
             await travel(1)
         assert [run.fence for run in await store.attempts.lost(2)] == [claim.fence for claim in claims[:2]]
         assert len(await store.attempts.lost(10)) == 3
 
     async def test_lost_run_includes_attempt_counters(self, store: Store) -> None:
-        await accepted(store, envelope(max_attempts=7, queue="q"))
+        await insert_runs(store, envelope(max_attempts=7, queue="q"))
         for outcome in (Outcome.FAILED, Outcome.LOST):
             [claim] = await take(store, queue="q")
             await end(store, claim, outcome)
@@ -216,7 +216,7 @@ class Leasing(StoreFixtures):
 
     @pytest.mark.quick_everywhere
     async def test_concurrent_rescues_rescue_each_run_once(self, store: Store, peer: Store) -> None:
-        claims = [await taken(store, "gone") for _ in range(8)]
+        claims = [await claim_new_run(store, "gone") for _ in range(8)]
 
         async def rescue(client: Store) -> list[RunState | None]:
             return list(await settle(client, *map(lost_settlement, await client.attempts.lost(100))))
@@ -231,8 +231,8 @@ class Leasing(StoreFixtures):
 
     @pytest.mark.quick_everywhere
     async def test_zombie_is_rejected_after_rescue(self, store: Store, peer: Store) -> None:
-        claim = await taken(store, "gone")
+        claim = await claim_new_run(store, "gone")
         await settle(peer, *map(lost_settlement, await peer.attempts.lost(100)))
-        assert list(await settle(store, ending(claim))) == [None]
-        assert not await noted(store, claim.fence, "progress", "{}")
+        assert list(await settle(store, build_settlement(claim))) == [None]
+        assert not await save_update(store, claim.fence, "progress", "{}")
         assert (await store.runs.get(claim.run_id)).state is RunState.RETRYING

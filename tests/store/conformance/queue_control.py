@@ -17,13 +17,13 @@ from tests.store.conformance.support import (
     OWNER,
     QUEUE,
     StoreFixtures,
-    accepted,
-    brought_to,
     cancel_run,
+    claim_new_run,
+    create_run_in,
     end,
     envelope,
+    insert_runs,
     take,
-    taken,
     worker,
 )
 
@@ -57,9 +57,9 @@ class ControllingQueues(StoreFixtures):
     async def test_queue_list_counts_waiting_and_running_runs(self, store: Store, foreign: Store) -> None:
         await store.queues.declare(["idle"])
         for state in RunState:
-            await brought_to(store, state, queue=f"of-{state}")
-        await accepted(store, envelope(), envelope(delay=60))
-        await accepted(foreign, envelope(), envelope(queue="theirs"))
+            await create_run_in(store, state, queue=f"of-{state}")
+        await insert_runs(store, envelope(), envelope(delay=60))
+        await insert_runs(foreign, envelope(), envelope(queue="theirs"))
         counts = {queue.name: (queue.waiting, queue.ready, queue.running) for queue in await store.queues.list()}
         assert counts == {
             "idle": (0, 0, 0),
@@ -78,9 +78,9 @@ class ControllingQueues(StoreFixtures):
         await peer.queues.set("a", is_paused=True, reason="maintenance")
         await peer.queues.set("b", concurrency=4)
         await foreign.queues.set("theirs", is_paused=True)
-        first = await taken(store)
-        second = await taken(store)
-        other = await taken(store, "worker-2")
+        first = await claim_new_run(store)
+        second = await claim_new_run(store)
+        other = await claim_new_run(store, "worker-2")
         for claim in (first, other):
             await cancel_run(peer, claim.run_id, NASTY, "ann")
         poll = await store.queues.poll(OWNER, [])
@@ -99,7 +99,7 @@ class ControllingQueues(StoreFixtures):
     ) -> None:
         monkeypatch.setattr(scan_cursor, "SLOW_SECONDS", -1.0)
         monkeypatch.setattr(scan_cursor, "FULL_SCAN_INTERVAL", 3600.0)
-        own, orphan, lost = [(await taken(store, owner)).run_id for owner in (OWNER, OWNER, "worker-2")]
+        own, orphan, lost = [(await claim_new_run(store, owner)).run_id for owner in (OWNER, OWNER, "worker-2")]
         await store.queues.poll(OWNER, [])
         for run_id in (own, orphan, lost):
             await cancel_run(store, run_id)
@@ -111,7 +111,7 @@ class ControllingQueues(StoreFixtures):
         await store.queues.declare([*queues, "other"])
         poll = await store.queues.poll(OWNER, queues)
         assert (poll.due, poll.limited, poll.sweeps) == ({}, set(), set())
-        later, due, *_ = await accepted(
+        later, due, *_ = await insert_runs(
             store,
             envelope(queue="later", delay=3600),
             envelope(),
@@ -123,7 +123,7 @@ class ControllingQueues(StoreFixtures):
         [claim] = await take(store)
         assert claim.run_id == due
         await cancel_run(store, later)
-        await accepted(store, envelope(queue="other", expires_in=0))
+        await insert_runs(store, envelope(queue="other", expires_in=0))
         poll = await store.queues.poll(OWNER, queues)
         assert (list(poll.due), poll.sweeps) == ([QUEUE], {"expiry", "reconcile"})
 
@@ -134,18 +134,18 @@ class ControllingQueues(StoreFixtures):
         async with store.listen(lambda _: notified.set()):
             await asyncio.sleep(0.2)  # Some listeners are notified once on startup.
             notified.clear()
-            await accepted(peer, envelope())
+            await insert_runs(peer, envelope())
             peer.notify("default")
             await asyncio.wait_for(notified.wait(), 60)
         notified.clear()
-        await accepted(peer, envelope())
+        await insert_runs(peer, envelope())
         peer.notify("default")
         await asyncio.sleep(0.1)
         assert not notified.is_set()
 
     async def test_open_and_close_are_idempotent(self, store: Store) -> None:
         await store.open()
-        await accepted(store, envelope())
+        await insert_runs(store, envelope())
         await store.close()
         await store.close()
 

@@ -29,7 +29,7 @@ from tests.store.conformance.support import (
     OpenStore,
     StoreFixtures,
     Travel,
-    ending,
+    build_settlement,
     envelope,
     run_id,
     worker,
@@ -261,7 +261,7 @@ class StoreMachine:
             newer = replace(claim, attempt=claim.attempt + 1)
             stolen = replace(claim, owner="stranger")
             claim = random.choice([newer, stolen, replace(claim, run_id=run_id())])
-        return ending(
+        return build_settlement(
             claim,
             outcome,
             delay=self._delay(random.choice([0, 1, 8])),

@@ -15,9 +15,9 @@ from tests.store.conformance.support import (
     EVERYTHING,
     OpenTransaction,
     StoreFixtures,
-    accepted,
-    brought_to,
+    create_run_in,
     envelope,
+    insert_runs,
     take,
 )
 
@@ -62,9 +62,9 @@ class Transactions(StoreFixtures):
 
     @pytest.mark.quick_everywhere
     async def test_failed_group_frees_no_key(self, store: Store) -> None:
-        await accepted(store, envelope(idempotency_key="taken"))
+        await insert_runs(store, envelope(idempotency_key="taken"))
         for kind, begin in self.transactions(store).items():
-            dead = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key=kind, key_expires_in=3600)
+            dead = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key=kind, key_expires_in=3600)
             history = await store.runs.history(dead.id)
             group = [envelope(idempotency_key=kind), envelope(idempotency_key="taken", payload={"n": 2})]
             async with begin() as transaction:
@@ -86,7 +86,7 @@ class Transactions(StoreFixtures):
             assert await store.dispatches.insert([same]) == [Accepted(run_id=first.id, existing=True)], kind
 
     async def test_conflict_leaves_transaction_usable(self, store: Store) -> None:
-        [holder] = await accepted(store, envelope(idempotency_key="k", payload=1))
+        [holder] = await insert_runs(store, envelope(idempotency_key="k", payload=1))
         for kind, begin in self.transactions(store).items():
             async with begin() as transaction:
                 group = [envelope(), envelope(idempotency_key="k", payload=2)]

@@ -19,7 +19,7 @@ from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.store import Store
 from actorjobs.errors import DuplicateRun
 from tests.store.conformance.features.dependencies import after
-from tests.store.conformance.support import accepted, brought_to, cancel_run, end, envelope, taken
+from tests.store.conformance.support import cancel_run, claim_new_run, create_run_in, end, envelope, insert_runs
 from tests.store.databases import Stores
 from tests.store.support import read_row, write_row
 
@@ -47,7 +47,7 @@ async def fail_because_of(store: Store, parent: Claim, child_id: str) -> None:
 
 
 async def dead_child(store: Store, parent: Claim, **fields: Any) -> str:
-    return (await brought_to(store, RunState.DEAD_LETTERED, parent=parent.run_id, **fields)).id
+    return (await create_run_in(store, RunState.DEAD_LETTERED, parent=parent.run_id, **fields)).id
 
 
 async def is_refused(store: Store, run_id: str) -> bool:
@@ -70,7 +70,7 @@ async def replay_and_fail(store: Store, run_id: str, **changes: Any) -> str:
 
 
 async def test_child_whose_failure_was_received_is_refused_without_force(store: Store) -> None:
-    parent = await taken(store)
+    parent = await claim_new_run(store)
     child = await dead_child(store, parent)
     await wait(store, parent, child)
     assert await is_refused(store, child)
@@ -80,9 +80,9 @@ async def test_child_whose_failure_was_received_is_refused_without_force(store: 
 
 
 async def test_timeout_abandons_only_unsuccessful_children(store: Store) -> None:
-    parent = await taken(store)
-    child = await taken(store, parent=parent.run_id)
-    stranger = await taken(store)
+    parent = await claim_new_run(store)
+    child = await claim_new_run(store, parent=parent.run_id)
+    stranger = await claim_new_run(store)
     await wait(store, parent, child.run_id, stranger.run_id, is_due=True)
     await fail(store, child)
     await fail(store, stranger)
@@ -91,9 +91,9 @@ async def test_timeout_abandons_only_unsuccessful_children(store: Store) -> None
 
 
 async def test_first_outcome_abandons_the_other_children(store: Store) -> None:
-    parent = await taken(store)
-    winner = await brought_to(store, RunState.SUCCEEDED, parent=parent.run_id)
-    loser = await taken(store, parent=parent.run_id)
+    parent = await claim_new_run(store)
+    winner = await create_run_in(store, RunState.SUCCEEDED, parent=parent.run_id)
+    loser = await claim_new_run(store, parent=parent.run_id)
     await wait(store, parent, winner.id, loser.run_id)
     await fail(store, loser)
     assert await is_refused(store, loser.run_id)
@@ -101,8 +101,8 @@ async def test_first_outcome_abandons_the_other_children(store: Store) -> None:
 
 
 async def test_child_is_not_refused_before_a_wait_has_ended_or_the_parent_is_canceled(store: Store) -> None:
-    parent = await taken(store)
-    awaited = await taken(store, parent=parent.run_id)
+    parent = await claim_new_run(store)
+    awaited = await claim_new_run(store, parent=parent.run_id)
     await wait(store, parent, awaited.run_id)
     await fail(store, awaited)
     assert not await is_refused(store, awaited.run_id)
@@ -113,8 +113,8 @@ async def test_child_is_not_refused_before_a_wait_has_ended_or_the_parent_is_can
 
 @pytest.mark.parametrize("force", [False, True])
 async def test_cancellation_of_a_wait_abandons_its_child(store: Store, force: bool) -> None:
-    parent = await taken(store)
-    child = await taken(store, parent=parent.run_id)
+    parent = await claim_new_run(store)
+    child = await claim_new_run(store, parent=parent.run_id)
     await wait(store, parent, child.run_id)
     if force:
         await store.runs.abandon_children([parent.run_id])
@@ -127,24 +127,24 @@ async def test_cancellation_of_a_wait_abandons_its_child(store: Store, force: bo
 
 
 async def test_earlier_link_of_a_chain_can_make_the_parent_fail(store: Store) -> None:
-    parent = await taken(store)
-    first = await brought_to(store, RunState.CANCELED, parent=parent.run_id)
-    [last] = await accepted(store, after(first.id, parent=parent.run_id))
+    parent = await claim_new_run(store)
+    first = await create_run_in(store, RunState.CANCELED, parent=parent.run_id)
+    [last] = await insert_runs(store, after(first.id, parent=parent.run_id))
     await store.dependencies.sweep()
     await fail_because_of(store, parent, last)
     assert not await is_refused(store, first.id)
 
 
 async def test_wait_for_a_chain_abandons_its_earlier_links(store: Store) -> None:
-    parent = await taken(store)
+    parent = await claim_new_run(store)
     first = await dead_child(store, parent)
-    [last] = await accepted(store, after(first, parent=parent.run_id))
+    [last] = await insert_runs(store, after(first, parent=parent.run_id))
     await wait(store, parent, last, is_due=True)
     assert await is_refused(store, first)
 
 
 async def test_child_that_made_its_parent_fail_is_refused_only_once_the_parent_is_deleted(store: Store) -> None:
-    parent = await taken(store)
+    parent = await claim_new_run(store)
     child = await dead_child(store, parent)
     await fail_because_of(store, parent, child)
     assert not await is_refused(store, child)
@@ -154,8 +154,8 @@ async def test_child_that_made_its_parent_fail_is_refused_only_once_the_parent_i
 
 
 async def test_child_is_refused_with_its_parent(store: Store) -> None:
-    grandparent = await taken(store)
-    parent = await taken(store, parent=grandparent.run_id)
+    grandparent = await claim_new_run(store)
+    parent = await claim_new_run(store, parent=grandparent.run_id)
     child = await dead_child(store, parent)
     await fail_because_of(store, parent, child)
     await wait(store, grandparent, parent.run_id)
@@ -166,14 +166,14 @@ async def test_child_is_refused_with_its_parent(store: Store) -> None:
 
 
 async def test_replay_of_an_abandoned_child_is_abandoned_too(store: Store) -> None:
-    parent = await taken(store)
+    parent = await claim_new_run(store)
     child = await dead_child(store, parent)
     await wait(store, parent, child)
     assert await is_refused(store, await replay_and_fail(store, child, replay_force=True))
 
 
 async def test_failed_replay_stands_in_for_the_child_that_made_its_parent_fail(store: Store) -> None:
-    parent = await taken(store)
+    parent = await claim_new_run(store)
     child = await dead_child(store, parent)
     await fail_because_of(store, parent, child)
     successor = await replay_and_fail(store, child)
@@ -182,8 +182,8 @@ async def test_failed_replay_stands_in_for_the_child_that_made_its_parent_fail(s
 
 
 async def test_retry_includes_dead_lettered_children_at_any_depth(store: Store) -> None:
-    root = await taken(store)
-    parent = await taken(store, parent=root.run_id)
+    root = await claim_new_run(store)
+    parent = await claim_new_run(store, parent=root.run_id)
     child = await dead_child(store, parent)
     await dead_child(store, parent)
     await fail_because_of(store, parent, child)
@@ -196,8 +196,8 @@ async def test_retry_includes_dead_lettered_children_at_any_depth(store: Store) 
 
 @pytest.mark.parametrize(("state", "is_child"), [(RunState.CANCELED, True), (RunState.DEAD_LETTERED, False)])
 async def test_retry_includes_no_canceled_child_and_no_other_run(store: Store, state: RunState, is_child: bool) -> None:
-    parent = await taken(store)
-    awaited = await brought_to(store, state, parent=parent.run_id if is_child else None)
+    parent = await claim_new_run(store)
+    awaited = await create_run_in(store, state, parent=parent.run_id if is_child else None)
     await fail_because_of(store, parent, awaited.id)
     assert await store.runs.list_included_children([parent.run_id]) == {}
     [error] = await store.runs.reopen_many([parent.run_id], None, None)
@@ -207,18 +207,18 @@ async def test_retry_includes_no_canceled_child_and_no_other_run(store: Store, s
 @pytest.mark.parametrize("duplicate", ["parent", "child"])
 async def test_retry_changes_nothing_if_a_unique_key_is_taken(store: Store, duplicate: str) -> None:
     rule: dict[str, Any] = {"unique": Unique().to_json()}
-    parent = await taken(store, **rule if duplicate == "parent" else {})
+    parent = await claim_new_run(store, **rule if duplicate == "parent" else {})
     child = await dead_child(store, parent, **rule if duplicate == "child" else {})
     await fail_because_of(store, parent, child)
-    await accepted(store, envelope(**rule))
+    await insert_runs(store, envelope(**rule))
     with pytest.raises(DuplicateRun) if duplicate == "child" else nullcontext():
         await store.runs.reopen_many([parent.run_id], None, None, children=[child])
     assert {run.state for run in await store.runs.get_existing([parent.run_id, child])} == {RunState.DEAD_LETTERED}
 
 
 async def test_wait_does_not_end_while_another_transaction_changes_the_child(stores: Stores, any_url: str) -> None:
-    store = await stores.opened(any_url)
-    parent = await taken(store)
+    store = await stores.open(any_url)
+    parent = await claim_new_run(store)
     child = await dead_child(store, parent)
     async with store.engine.begin() as connection:
         await connection.execute(select(runs.c.id).where(runs.c.id == child).with_for_update())
@@ -227,10 +227,10 @@ async def test_wait_does_not_end_while_another_transaction_changes_the_child(sto
 
 
 async def test_locked_child_postpones_only_the_cancellation_of_its_own_wait(stores: Stores, any_url: str) -> None:
-    store = await stores.opened(any_url)
-    parent = await taken(store)
-    other = await taken(store)
-    child = await taken(store, parent=parent.run_id)
+    store = await stores.open(any_url)
+    parent = await claim_new_run(store)
+    other = await claim_new_run(store)
+    child = await claim_new_run(store, parent=parent.run_id)
     await wait(store, parent, child.run_id)
     items = [(parent.fence, WAIT._replace(state="canceled", seq=1)), (other.fence, Entry("step", "step", "done"))]
     async with store.engine.begin() as connection:
@@ -242,10 +242,10 @@ async def test_locked_child_postpones_only_the_cancellation_of_its_own_wait(stor
 
 
 async def test_wait_and_concurrent_retry_never_both_proceed(stores: Stores, any_url: str) -> None:
-    store = await stores.opened(any_url)
-    peer = await stores.opened(any_url)
+    store = await stores.open(any_url)
+    peer = await stores.open(any_url)
     for _ in range(25):
-        parent = await taken(store)
+        parent = await claim_new_run(store)
         child = await dead_child(store, parent)
         result, was_refused = await asyncio.gather(try_wait(store, parent, child), is_refused(peer, child))
         has_moved_on = isinstance(result, WaitResult) and result.entry.state == "failed"

@@ -14,9 +14,9 @@ from actorjobs._store.engine.dispatches import Notified
 from actorjobs._store.sql.database import LockTimeout
 from actorjobs._store.store import Store
 from actorjobs.errors import IdempotencyConflict, InvalidOption, StorePermissionDenied, StoreUnavailable
-from tests.store.conformance.support import EVERYTHING, accepted, envelope, run_id
+from tests.store.conformance.support import EVERYTHING, envelope, insert_runs, run_id
 from tests.store.databases import Stores
-from tests.store.support import encrypting, read_row
+from tests.store.support import build_encrypting_cipher, read_row
 
 
 @pytest.fixture
@@ -63,9 +63,9 @@ async def test_insert_notifies_only_for_one_new_plain_run_that_is_due(store: Sto
 
 
 async def test_notifying_insert_encrypts_its_run_and_returns_validation_errors(stores: Stores, sqlite_url: str) -> None:
-    store = await stores.opened(sqlite_url, cipher=encrypting())
+    store = await stores.open(sqlite_url, cipher=build_encrypting_cipher())
     store.dispatches.notifies_on_insert = True
-    [new] = await accepted(store, envelope(payload="secret"))
+    [new] = await insert_runs(store, envelope(payload="secret"))
     assert "secret" not in (await read_row(store, new)).payload
     assert (await store.runs.get(new)).payload == "secret"
     [error] = await store.dispatches.insert([envelope(priority=99)])
@@ -78,7 +78,7 @@ async def test_insert_stops_notifying_if_it_lacks_the_permission(store: Store, m
 
     monkeypatch.setattr(SqliteDialect, "insert_and_notify", deny)
     store.dispatches.notifies_on_insert = True
-    await accepted(store, envelope())
+    await insert_runs(store, envelope())
     assert not store.dispatches.notifies_on_insert
 
 
@@ -103,7 +103,7 @@ async def test_locked_key_fails_only_its_own_dispatch(failures: dict[str, Except
 
 async def test_rejected_group_leaves_a_transaction_with_only_the_existing_runs(store: Store) -> None:
     existing = envelope()
-    await accepted(store, existing)
+    await insert_runs(store, existing)
     async with store.engine.begin() as connection:
         with pytest.raises(InvalidOption, match=r"^Envelope 1: priority"):
             await store.dispatches.insert_all([existing, envelope(priority=99), envelope()], connection)
@@ -133,14 +133,14 @@ async def test_large_insert_returns_the_results_of_all_chunks(store: Store) -> N
 
 @pytest.mark.usefixtures("small_chunks")
 async def test_error_in_a_later_chunk_names_its_position_in_the_whole_insert(store: Store, foreign: Store) -> None:
-    [used_id] = await accepted(foreign, envelope())
+    [used_id] = await insert_runs(foreign, envelope())
     with pytest.raises(InvalidOption, match=r"^Envelope 2: Run ID"):
         await store.dispatches.insert_all([envelope(), envelope(), envelope(id=used_id)])
 
 
 @pytest.mark.usefixtures("small_chunks")
 async def test_large_insert_with_keys_or_invalid_runs_is_atomic(store: Store) -> None:
-    [holder] = await accepted(store, envelope(idempotency_key="k", payload=run_id()))
+    [holder] = await insert_runs(store, envelope(idempotency_key="k", payload=run_id()))
     with pytest.raises(IdempotencyConflict):
         await store.dispatches.insert_all([envelope(), envelope(), envelope(idempotency_key="k")])
     with pytest.raises(InvalidOption, match=r"^Envelope 2: priority"):

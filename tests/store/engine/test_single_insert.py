@@ -22,7 +22,7 @@ from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.store import Store
 from actorjobs.errors import InvalidOption, StoreUnavailable, TransactionRolledBack, ValueRejected
 from tests.features.test_transaction_kinds import Begin, asyncpg_pool, psycopg_async
-from tests.store.conformance.support import accepted, envelope
+from tests.store.conformance.support import envelope, insert_runs
 from tests.store.databases import Stores, create_database, drop_database
 from tests.support.waiting import until
 
@@ -161,7 +161,7 @@ async def count_questions(connection: AsyncConnection) -> int:
 
 
 async def test_dispatch_in_transaction_is_one_statement_on_mysql(stores: Stores, mariadb_url: str) -> None:
-    store = await stores.opened(mariadb_url)
+    store = await stores.open(mariadb_url)
     await verify_engine(store)
     async with store.engine.connect() as connection:
         before = await count_questions(connection)
@@ -208,13 +208,13 @@ async def read_row(store: Store, sent: Envelope) -> dict[str, Any]:
 async def test_row_equals_the_row_of_the_general_path(stores: Stores, any_url: str, variant: str) -> None:
     clock = aj.VirtualClock() if variant == "virtual clock" else None
     cipher = Cipher(aj.Keys(aj.Keys.generate())) if variant == "encryption" else None
-    store = await stores.opened(any_url, clock=clock, cipher=cipher)
+    store = await stores.open(any_url, clock=clock, cipher=cipher)
     await verify_engine(store)
     for options in OPTIONS:
         sent = envelope(**options)
         await store.dispatches.insert([sent, sent])
         expected = await read_row(store, sent)
-        await accepted(store, sent)
+        await insert_runs(store, sent)
         assert await read_row(store, sent) == expected, options
         async with store.engine.begin() as connection:
             assert await store.dispatches.insert_all([sent], connection) == [Accepted(run_id=sent.id, existing=False)]
@@ -226,7 +226,7 @@ async def test_row_equals_the_row_of_the_general_path(stores: Stores, any_url: s
 
 
 async def test_table_in_another_schema_receives_no_run(stores: Stores, postgres_url: str) -> None:
-    store = await stores.opened(postgres_url)
+    store = await stores.open(postgres_url)
     await verify_engine(store)
     async with store.engine.connect() as connection:
         await connection.execute(text("CREATE SCHEMA other"))
@@ -240,7 +240,7 @@ async def test_table_in_another_schema_receives_no_run(stores: Stores, postgres_
 
 
 async def test_session_in_another_database_is_rejected_on_mysql(stores: Stores, mariadb_url: str) -> None:
-    store = await stores.opened(mariadb_url)
+    store = await stores.open(mariadb_url)
     await verify_engine(store)
     async with store.engine.connect() as connection:
         other = await create_database(mariadb_url, is_migrated=False)
@@ -254,7 +254,7 @@ async def test_session_in_another_database_is_rejected_on_mysql(stores: Stores, 
 
 
 async def test_session_without_strict_mode_alters_no_value_on_mysql(stores: Stores, mariadb_url: str) -> None:
-    store = await stores.opened(mariadb_url)
+    store = await stores.open(mariadb_url)
     await verify_engine(store)
     async with store.engine.connect() as connection:
         await connection.execute(text("SET SESSION sql_mode = '', NAMES utf8mb3"))
@@ -264,7 +264,7 @@ async def test_session_without_strict_mode_alters_no_value_on_mysql(stores: Stor
 
 
 async def test_key_leaves_the_lock_timeout_unchanged(stores: Stores, postgres_url: str) -> None:
-    store = await stores.opened(postgres_url)
+    store = await stores.open(postgres_url)
     await verify_engine(store)
     async with store.engine.connect() as connection:
         await connection.execute(text("SET lock_timeout = '66s'"))
@@ -283,7 +283,7 @@ async def test_wait_for_held_key_times_out_in_transaction(
     stores: Stores, postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatches, "KEY_LOCK_TIMEOUT", 0.05)
-    store = await stores.opened(postgres_url)
+    store = await stores.open(postgres_url)
     async with store.engine.connect() as holder, store.engine.connect() as waiter:
         await store.dispatches.insert_all([envelope(idempotency_key="k")], holder)
         with pytest.raises(StoreUnavailable):
@@ -302,7 +302,7 @@ async def test_wait_for_held_key_times_out_in_transaction(
 async def test_commit_fails_after_an_error_that_aborted_the_transaction(
     stores: Stores, postgres_url: str, size: int
 ) -> None:
-    store = await stores.opened(postgres_url)
+    store = await stores.open(postgres_url)
     await verify_engine(store)
     forbid = text("ALTER TABLE actorjobs_runs ADD CONSTRAINT forbidden CHECK (priority <> 9)")
     async with AsyncSession(store.engine) as session:

@@ -17,13 +17,13 @@ from actorjobs._support.clock import VirtualClock
 from actorjobs.errors import ActorJobsError, DuplicateRun, IdempotencyConflict, NewerKeyHolder, RunStateConflict
 from tests.store.conformance.features.dependencies import after
 from tests.store.conformance.features.uniqueness import PAYLOAD, unique
-from tests.store.conformance.support import accepted, brought_to, cancel_run, end, envelope, taken
+from tests.store.conformance.support import cancel_run, claim_new_run, create_run_in, end, envelope, insert_runs
 from tests.store.databases import Stores
 from tests.store.support import (
+    build_cipher,
+    build_encrypting_cipher,
     define,
-    encrypting,
     fail_with_compensation,
-    knowing,
     read_last_event,
     read_row,
     record_step,
@@ -38,7 +38,7 @@ def existing(run_id: str) -> Accepted:
 async def test_duplicate_resolves_to_its_own_holder_and_not_to_a_similar_new_run(store: Store) -> None:
     scopes: list[dict[str, Any]] = [{"tenant": "acme"}, {"job": "suite:other"}, {"idempotency_key": "other"}]
     options = [{"idempotency_key": "k", **scope} for scope in scopes]
-    holders = await accepted(store, *(envelope(**fields) for fields in options), unique(payload="old"))
+    holders = await insert_runs(store, *(envelope(**fields) for fields in options), unique(payload="old"))
     duplicates = [*(envelope(**fields) for fields in options), unique(payload="old")]
     results = await store.dispatches.insert([envelope(idempotency_key="k"), unique(payload="new"), *duplicates])
     assert results[2:] == [existing(holder) for holder in holders]
@@ -54,15 +54,15 @@ async def test_on_conflict_applies_to_a_duplicate_in_the_same_group(store: Store
 
 async def test_repeated_envelope_resolves_to_its_own_run_before_any_key(store: Store) -> None:
     strict = unique(Unique(on_conflict="raise"))
-    await accepted(store, strict)
-    failed = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key="k")
+    await insert_runs(store, strict)
+    failed = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key="k")
     repeats = [strict, envelope(id=failed.id, idempotency_key="k")]
     assert await store.dispatches.insert(repeats) == [existing(strict.id), existing(failed.id)]
     assert await store.runs.get(failed.id) == failed
 
 
 async def test_first_dispatch_of_a_group_takes_the_key_of_a_failed_run(store: Store) -> None:
-    failed = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key="k", key_expires_in=60)
+    failed = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key="k", key_expires_in=60)
     first = envelope(idempotency_key="k")
     results = await store.dispatches.insert([first, envelope(idempotency_key="k")])
     assert results == [Accepted(run_id=first.id, existing=False), existing(first.id)]
@@ -72,39 +72,39 @@ async def test_first_dispatch_of_a_group_takes_the_key_of_a_failed_run(store: St
 
 
 async def test_failed_run_with_a_journal_keeps_its_key_unless_a_new_run_is_requested(store: Store) -> None:
-    failed = await taken(store, idempotency_key="k")
+    failed = await claim_new_run(store, idempotency_key="k")
     await record_step(store, failed, state="failed")
     await end(store, failed, Outcome.FAILED, permanent=True)
     assert await store.dispatches.insert([envelope(idempotency_key="k")]) == [existing(failed.run_id)]
-    await accepted(store, envelope(idempotency_key="k", on_failed_key="new"))
+    await insert_runs(store, envelope(idempotency_key="k", on_failed_key="new"))
 
 
 async def test_run_that_takes_an_expired_key_is_no_successor(store: Store, clock: VirtualClock) -> None:
-    failed = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key="k", key_expires_in=60)
+    failed = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key="k", key_expires_in=60)
     await clock.advance(60)
-    await accepted(store, envelope(idempotency_key="k"))
+    await insert_runs(store, envelope(idempotency_key="k"))
     assert (await store.runs.get(failed.id)).replayed_as is None
 
 
 async def test_rejected_dispatch_restores_the_key_with_its_expiry(store: Store) -> None:
     rule = Unique(on_conflict="raise")
-    failed = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key="k", key_expires_in=60)
+    failed = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key="k", key_expires_in=60)
     before = await read_row(store, failed.id), await store.runs.history(failed.id)
-    await accepted(store, unique(rule))
+    await insert_runs(store, unique(rule))
     await store.dispatches.insert([unique(rule, idempotency_key="k")])
     assert (await read_row(store, failed.id), await store.runs.history(failed.id)) == before
 
 
 async def test_dispatch_that_joins_a_duplicate_gives_the_failed_run_no_successor(store: Store) -> None:
-    failed = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key="k")
-    [duplicate] = await accepted(store, unique())
+    failed = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key="k")
+    [duplicate] = await insert_runs(store, unique())
     assert await store.dispatches.insert([unique(idempotency_key="k")]) == [existing(duplicate)]
     assert (await store.runs.get(failed.id)).replayed_as is None
 
 
 async def test_conflict_with_a_version_that_this_process_lacks_is_distinguished(stores: Stores, every_url: str) -> None:
-    store = await stores.opened(every_url, cipher=knowing(define()))
-    await accepted(store, envelope(idempotency_key="current"), envelope(idempotency_key="newer", version=2))
+    store = await stores.open(every_url, cipher=build_cipher(define()))
+    await insert_runs(store, envelope(idempotency_key="current"), envelope(idempotency_key="newer", version=2))
     errors = await store.dispatches.insert(
         [envelope(idempotency_key=key, payload={"n": 2}) for key in ("current", "newer")]
     )
@@ -114,7 +114,7 @@ async def test_conflict_with_a_version_that_this_process_lacks_is_distinguished(
 
 
 async def test_holder_that_cannot_be_decrypted_is_no_conflict(stores: Stores, store: Store, every_url: str) -> None:
-    await accepted(await stores.opened(every_url, cipher=encrypting()), envelope(idempotency_key="k"))
+    await insert_runs(await stores.open(every_url, cipher=build_encrypting_cipher()), envelope(idempotency_key="k"))
     [error] = await store.dispatches.insert([envelope(idempotency_key="k")])
     assert isinstance(error, ActorJobsError)
     assert not isinstance(error, IdempotencyConflict)
@@ -124,14 +124,14 @@ async def test_only_a_replay_repeats_a_compensated_run_and_it_gets_a_new_dedupli
     failed = await fail_with_compensation(store, idempotency_key="k")
     [error] = await store.dispatches.insert([envelope(idempotency_key="k", on_failed_key="new")])
     assert isinstance(error, ReplayRefused)
-    [replay] = await accepted(store, await store.runs.envelope(failed.run_id))
+    [replay] = await insert_runs(store, await store.runs.envelope(failed.run_id))
     assert (await read_row(store, replay)).deduplication_key not in (None, failed.deduplication_key)
 
 
 async def test_replay_of_a_compensated_run_renews_the_key_of_the_duplicate_that_it_replaces(store: Store) -> None:
     failed = await fail_with_compensation(store)
     rule = Unique(while_="queued", on_conflict="replace")
-    [duplicate] = await accepted(store, unique(rule))
+    [duplicate] = await insert_runs(store, unique(rule))
     key = (await read_row(store, duplicate)).deduplication_key
     results = await store.dispatches.insert([unique(rule, replay_of=failed.run_id)])
     assert results == [Accepted(run_id=duplicate, existing=True, replaced=True)]
@@ -147,7 +147,7 @@ async def test_run_with_an_unfinished_compensation_cannot_be_replayed(store: Sto
 async def test_insert_that_waits_for_a_freed_key_keeps_its_position(
     store: Store, clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await brought_to(store, RunState.DEAD_LETTERED, idempotency_key="k")
+    await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key="k")
     start = clock.now()
     ticks = count()
 
@@ -155,7 +155,7 @@ async def test_insert_that_waits_for_a_freed_key_keeps_its_position(
         return start + timedelta(seconds=next(ticks))
 
     monkeypatch.setattr(clock, "now", tick)
-    new = await accepted(store, envelope(idempotency_key="k"), envelope(), envelope(delay=60))
+    new = await insert_runs(store, envelope(idempotency_key="k"), envelope(), envelope(delay=60))
     retried, plain, delayed = await store.runs.get_each(new)
     assert retried.inserted_at == retried.available_at == plain.inserted_at == plain.available_at
     assert delayed.available_at == delayed.inserted_at + timedelta(seconds=60)
@@ -177,15 +177,15 @@ async def test_chain_cannot_join_a_link_of_another_chain_with_its_key(store: Sto
 async def test_repeated_step_resolves_to_its_earlier_dispatch_or_fails_if_that_is_newer(
     stores: Stores, every_url: str
 ) -> None:
-    store = await stores.opened(every_url, cipher=knowing(define()))
-    [parent] = await accepted(store, envelope())
+    store = await stores.open(every_url, cipher=build_cipher(define()))
+    [parent] = await insert_runs(store, envelope())
 
     def dispatch_from_step(step: str, digest: str, **fields: Any) -> Envelope:
         return envelope(parent=parent, idempotency_key=str(EffectKey(parent, step, digest, "1")), **fields)
 
     await write_row(store, parent, attempt=1)
     same_id = dispatch_from_step("newer", "stored", payload={"n": 5})
-    earlier, _, _, duplicate = await accepted(
+    earlier, _, _, duplicate = await insert_runs(
         store, dispatch_from_step("same", "old"), dispatch_from_step("newer", "old", version=2), same_id, unique()
     )
     await write_row(store, parent, attempt=2)

@@ -16,7 +16,7 @@ from actorjobs._store.schema.tables import runs
 from actorjobs._store.store import Store
 from tests.features.test_transaction_kinds import asyncpg_pool
 from tests.store.conformance.features.dependencies import after, unblock
-from tests.store.conformance.support import accepted, cancel_run, end, envelope, taken
+from tests.store.conformance.support import cancel_run, claim_new_run, end, envelope, insert_runs
 from tests.support.waiting import becomes
 
 pytestmark = pytest.mark.slow
@@ -35,7 +35,7 @@ def store(client: aj.Runtime) -> Store:
 
 async def test_id_in_the_reason_of_a_batch_restores_nothing(client: aj.Runtime, store: Store) -> None:
     cause, other = [await store.batches.open(new_id(), "import") for _ in range(2)]
-    [dependent] = await accepted(store, after(cause, other))
+    [dependent] = await insert_runs(store, after(cause, other))
     await store.batches.cancel(other)
     await client.batches.cancel(cause, reason=f"useless without {other}")
     await client.batches.retry(other)
@@ -45,8 +45,8 @@ async def test_id_in_the_reason_of_a_batch_restores_nothing(client: aj.Runtime, 
 
 
 async def test_restored_run_can_be_canceled_separately(store: Store) -> None:
-    [first] = await accepted(store, envelope())
-    [dependent] = await accepted(store, after(first))
+    [first] = await insert_runs(store, envelope())
+    [dependent] = await insert_runs(store, after(first))
     await cancel_run(store, first)
     await unblock(store, first)
     await store.runs.reopen(dependent, None, None)
@@ -56,8 +56,8 @@ async def test_restored_run_can_be_canceled_separately(store: Store) -> None:
 
 
 async def test_run_that_is_reopened_as_blocked_is_recorded_as_scheduled(client: aj.Runtime, store: Store) -> None:
-    [first] = await accepted(store, envelope())
-    [dependent] = await accepted(store, after(first))
+    [first] = await insert_runs(store, envelope())
+    [dependent] = await insert_runs(store, after(first))
     await cancel_run(store, dependent)
     await store.runs.reopen(dependent, None, None)
     last_entry = (await client.runs.history(dependent))[-1]
@@ -68,8 +68,8 @@ async def test_retry_does_not_restore_a_dependent_that_is_being_replayed(postgre
     """Otherwise, both the dependent and its replay would run."""
     async with aj.Runtime(store=postgres_url, jobs=[]).client() as client:
         store = get_store(client)
-        [first] = await accepted(store, envelope())
-        [dependent] = await accepted(store, after(first))
+        [first] = await insert_runs(store, envelope())
+        [dependent] = await insert_runs(store, after(first))
         await cancel_run(store, first)
         await unblock(store, first)
         replay = after(first).model_copy(update={"replay_of": dependent})
@@ -86,7 +86,7 @@ async def test_retry_does_not_restore_a_dependent_that_is_being_replayed(postgre
 async def test_corrupt_state_does_not_fail_a_bulk_operation(sqlite_url: str) -> None:
     async with aj.Runtime(store=sqlite_url, jobs=[]).client() as client:
         store = get_store(client)
-        corrupt, healthy = run_ids = await accepted(store, envelope(), envelope())
+        corrupt, healthy = run_ids = await insert_runs(store, envelope(), envelope())
         async with store.engine.begin() as connection:
             await connection.execute(update(runs).where(runs.c.id == corrupt).values(state="unknown"))
         await store.runs.reschedule_many(run_ids, None, None)
@@ -98,7 +98,7 @@ async def test_corrupt_state_does_not_fail_a_bulk_operation(sqlite_url: str) -> 
 
 @pytest.mark.parametrize("outcome", [Outcome.SUCCEEDED, Outcome.CANCELED])
 async def test_reason_does_not_reject_a_result(store: Store, outcome: Outcome) -> None:
-    claim = await taken(store)
+    claim = await claim_new_run(store)
     await cancel_run(store, claim.run_id, RESULT_REJECTED)
     run = await end(store, claim, outcome)
     assert not is_result_rejected(run.state, run.reason)

@@ -63,7 +63,7 @@ def test_run_that_is_due_at_its_merge_keeps_its_position(due_in: float, availabl
 
 
 async def test_sqlite_defers_nothing(stores: Stores, sqlite_url: str) -> None:
-    store = await stores.opened(sqlite_url)
+    store = await stores.open(sqlite_url)
     first = unique(RULE)
     async with store.engine.begin() as connection:
         results = await store.dispatches.insert_all([first, unique(RULE)], connection)

@@ -20,7 +20,7 @@ from actorjobs._support.clock import VirtualClock
 from actorjobs.errors import RunNotFound
 from tests.store.conformance.features.dependencies import after
 from tests.store.conformance.features.uniqueness import unique
-from tests.store.conformance.support import accepted, later, taken
+from tests.store.conformance.support import claim_new_run, insert_runs, later
 from tests.store.support import fetch, read_row, write_row
 
 QUEUED = Unique(while_="queued")
@@ -50,7 +50,7 @@ async def merge(store: Store) -> None:
 
 @pytest.fixture
 async def holder(store: Store) -> str:
-    [run_id] = await accepted(store, unique(QUEUED))
+    [run_id] = await insert_runs(store, unique(QUEUED))
     return run_id
 
 
@@ -77,13 +77,13 @@ async def test_alias_is_deleted_with_its_run(store: Store, holder: str, alias: s
 
 
 async def test_dependency_on_an_alias_refers_to_its_run(store: Store, holder: str, alias: str) -> None:
-    [dependent] = await accepted(store, after(alias))
+    [dependent] = await insert_runs(store, after(alias))
     [dependency] = await store.dependencies.list_for_runs([dependent])
     assert dependency.depends_on_id == holder
 
 
 async def test_wait_for_an_alias_stays_pending(store: Store, alias: str) -> None:
-    waiter = await taken(store)
+    waiter = await claim_new_run(store)
     request = Wait(Entry("wait", "wait"), (), (alias,), is_new=True, is_due=False, is_cancelable=True)
     [result] = await store.journal.wait([(waiter.fence, request)])
     assert isinstance(result, WaitResult)
@@ -108,7 +108,7 @@ async def test_run_is_ordered_and_timed_as_of_its_dispatch(
     store: Store, clock: VirtualClock, defer: Defer, has_holder: bool, delay: int, is_due: bool
 ) -> None:
     if has_holder:
-        await accepted(store, unique(LATEST))
+        await insert_runs(store, unique(LATEST))
         await clock.advance(1)
     dispatched_at = clock.now()
     due = later(dispatched_at, delay)

@@ -14,13 +14,13 @@ from actorjobs._store.lifecycle.replays import ReplayRefused
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from tests.store.conformance.features.uniqueness import unique
-from tests.store.conformance.support import accepted, brought_to, cancel_run, end, envelope, taken
+from tests.store.conformance.support import cancel_run, claim_new_run, create_run_in, end, envelope, insert_runs
 from tests.store.databases import Stores
 from tests.store.support import (
+    build_cipher,
     define,
     end_with_journal,
     fail_with_compensation,
-    knowing,
     read_row,
     record_step,
     write_row,
@@ -68,27 +68,27 @@ async def test_completed_operation_forbids_a_new_run(store: Store) -> None:
 
 
 async def test_earlier_generation_forbids_a_new_run(store: Store) -> None:
-    failed = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key="k")
+    failed = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key="k")
     await write_row(store, failed.id, generation=2)
     await assert_must_resume(store, failed.id)
 
 
 async def test_dispatch_from_a_failed_step_forbids_a_new_run(store: Store) -> None:
-    parent = await taken(store, idempotency_key="k")
-    await accepted(store, envelope(parent=parent.run_id))
+    parent = await claim_new_run(store, idempotency_key="k")
+    await insert_runs(store, envelope(parent=parent.run_id))
     await record_step(store, parent, state="failed")
     await end(store, parent, Outcome.FAILED, permanent=True)
     await assert_must_resume(store, parent.run_id)
 
 
 async def test_dispatch_from_an_unrecorded_step_forbids_a_new_run(store: Store) -> None:
-    failed = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key="k")
-    await accepted(store, envelope(parent=failed.id, idempotency_key=str(EffectKey(failed.id, "step"))))
+    failed = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key="k")
+    await insert_runs(store, envelope(parent=failed.id, idempotency_key=str(EffectKey(failed.id, "step"))))
     await assert_must_resume(store, failed.id)
 
 
 async def test_run_with_a_completed_operation_is_replayed_only_after_its_success(store: Store) -> None:
-    claim = await taken(store)
+    claim = await claim_new_run(store)
     await record_step(store, claim)
     assert isinstance(await try_replay(store, claim.run_id), ReplayRefused)
     await end(store, claim, Outcome.SUCCEEDED)
@@ -96,18 +96,20 @@ async def test_run_with_a_completed_operation_is_replayed_only_after_its_success
 
 
 async def test_failure_callback_and_its_replay_are_no_progress(store: Store) -> None:
-    claim = await taken(store)
+    claim = await claim_new_run(store)
     await record_step(store, claim, state="failed")
     await end(store, claim, Outcome.FAILED, permanent=True)
     key = build_callback_key(claim.run_id, 1)
-    callback = await brought_to(store, RunState.DEAD_LETTERED, parent=claim.run_id, idempotency_key=key)
+    callback = await create_run_in(store, RunState.DEAD_LETTERED, parent=claim.run_id, idempotency_key=key)
     await replay(store, callback.id)
     await replay(store, claim.run_id)
 
 
 async def test_children_of_a_plain_handler_are_no_progress(store: Store) -> None:
-    failed = await brought_to(store, RunState.DEAD_LETTERED)
-    await accepted(store, envelope(parent=failed.id), envelope(parent=failed.id, idempotency_key="dispatch(celery)/1"))
+    failed = await create_run_in(store, RunState.DEAD_LETTERED)
+    await insert_runs(
+        store, envelope(parent=failed.id), envelope(parent=failed.id, idempotency_key="dispatch(celery)/1")
+    )
     await replay(store, failed.id)
 
 
@@ -122,14 +124,14 @@ async def test_bulk_replay_never_starts_a_saga_over(store: Store) -> None:
 async def test_dispatch_after_an_expired_success_gets_a_key_that_successors_inherit(
     store: Store, clock: VirtualClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    first = await brought_to(store, RunState.SUCCEEDED, **EXPIRING)
+    first = await create_run_in(store, RunState.SUCCEEDED, **EXPIRING)
     await clock.advance(60)
-    second = await brought_to(store, RunState.DEAD_LETTERED, payload=OTHER, **EXPIRING)
-    third = await brought_to(store, RunState.DEAD_LETTERED, payload=OTHER, **EXPIRING)
+    second = await create_run_in(store, RunState.DEAD_LETTERED, payload=OTHER, **EXPIRING)
+    third = await create_run_in(store, RunState.DEAD_LETTERED, payload=OTHER, **EXPIRING)
     await clock.advance(60)
-    fourth = await brought_to(store, RunState.SUCCEEDED, payload=OTHER, **EXPIRING)
+    fourth = await create_run_in(store, RunState.SUCCEEDED, payload=OTHER, **EXPIRING)
     await clock.advance(60)
-    [fifth] = await accepted(store, envelope(**EXPIRING))
+    [fifth] = await insert_runs(store, envelope(**EXPIRING))
 
     keys = [await read_key(store, run_id) for run_id in (first.id, second.id, third.id, fourth.id, fifth)]
     assert keys[1] == keys[2] == keys[3]
@@ -141,15 +143,15 @@ async def test_dispatch_after_an_expired_success_gets_a_key_that_successors_inhe
 async def test_expired_key_of_a_failure_stays_only_for_the_same_payload(
     store: Store, clock: VirtualClock, caplog: pytest.LogCaptureFixture, is_same_payload: bool
 ) -> None:
-    first = await brought_to(store, RunState.DEAD_LETTERED, **EXPIRING)
+    first = await create_run_in(store, RunState.DEAD_LETTERED, **EXPIRING)
     await clock.advance(60)
-    [second] = await accepted(store, envelope(payload=first.payload if is_same_payload else OTHER, **EXPIRING))
+    [second] = await insert_runs(store, envelope(payload=first.payload if is_same_payload else OTHER, **EXPIRING))
     assert (await read_key(store, second) == await read_key(store, first.id)) == is_same_payload
     assert count_warnings(caplog) == 0
 
 
 async def test_key_of_an_unfinished_run_does_not_expire(store: Store, clock: VirtualClock) -> None:
-    first = await brought_to(store, RunState.RUNNING, **EXPIRING)
+    first = await create_run_in(store, RunState.RUNNING, **EXPIRING)
     await clock.advance(60)
     same, other = await store.dispatches.insert([envelope(**EXPIRING), envelope(payload=OTHER, **EXPIRING)])
     assert same == Accepted(run_id=first.id, existing=True)
@@ -159,21 +161,21 @@ async def test_key_of_an_unfinished_run_does_not_expire(store: Store, clock: Vir
 async def test_expired_key_is_still_renewed_after_a_dispatch_that_joined_a_duplicate(
     store: Store, clock: VirtualClock
 ) -> None:
-    first = await brought_to(store, RunState.SUCCEEDED, **EXPIRING)
+    first = await create_run_in(store, RunState.SUCCEEDED, **EXPIRING)
     await clock.advance(60)
-    [duplicate] = await accepted(store, unique(Unique()))
+    [duplicate] = await insert_runs(store, unique(Unique()))
     assert await store.dispatches.insert([unique(Unique(), **EXPIRING)]) == [Accepted(run_id=duplicate, existing=True)]
-    [second] = await accepted(store, envelope(**EXPIRING))
+    [second] = await insert_runs(store, envelope(**EXPIRING))
     assert await read_key(store, second) != await read_key(store, first.id)
 
 
 async def test_only_a_different_payload_after_a_failure_logs_a_warning(
     store: Store, caplog: pytest.LogCaptureFixture
 ) -> None:
-    first = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key="k")
-    await brought_to(store, RunState.DEAD_LETTERED, idempotency_key="k")
+    first = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key="k")
+    await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key="k")
     assert count_warnings(caplog) == 0
-    [third] = await accepted(store, envelope(idempotency_key="k", payload=OTHER))
+    [third] = await insert_runs(store, envelope(idempotency_key="k", payload=OTHER))
     assert count_warnings(caplog) == 1
     assert await read_key(store, third) == await read_key(store, first.id)
 
@@ -193,31 +195,31 @@ async def test_success_is_replayed_once_and_only_as_new_work(
 
 
 async def test_replay_of_a_failed_repeat_inherits_its_key(store: Store) -> None:
-    first = await brought_to(store, RunState.SUCCEEDED)
+    first = await create_run_in(store, RunState.SUCCEEDED)
     repeat = await replay(store, first.id, replay_again=True)
     await cancel_run(store, repeat)
     assert await read_key(store, await replay(store, repeat)) == await read_key(store, repeat)
 
 
 async def test_repeat_and_expiry_are_different_work(store: Store, clock: VirtualClock) -> None:
-    first = await brought_to(store, RunState.SUCCEEDED, **EXPIRING)
+    first = await create_run_in(store, RunState.SUCCEEDED, **EXPIRING)
     await clock.advance(60)
     repeat = await replay(store, first.id, replay_again=True)
-    [second] = await accepted(store, envelope(**EXPIRING))
+    [second] = await insert_runs(store, envelope(**EXPIRING))
     assert await read_key(store, repeat) != await read_key(store, second)
 
 
 async def test_spelling_out_a_default_is_no_edit(
     stores: Stores, every_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    store = await stores.opened(every_url, cipher=knowing(define()))
-    first = await brought_to(store, RunState.DEAD_LETTERED)
+    store = await stores.open(every_url, cipher=build_cipher(define()))
+    first = await create_run_in(store, RunState.DEAD_LETTERED)
     await replay(store, first.id, payload={"n": 1, "units": 1})
     assert count_warnings(caplog) == 0
 
 
 async def test_failure_is_edited_once_and_keeps_the_key(store: Store, caplog: pytest.LogCaptureFixture) -> None:
-    failed = await brought_to(store, RunState.DEAD_LETTERED)
+    failed = await create_run_in(store, RunState.DEAD_LETTERED)
     corrected = await replay(store, failed.id, payload=OTHER)
     assert (await read_key(store, corrected), count_warnings(caplog)) == (failed.id, 1)
     await write_row(store, corrected, state=RunState.SUCCEEDED.value)

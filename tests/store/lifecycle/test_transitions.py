@@ -12,7 +12,7 @@ from actorjobs._support.clock import VirtualClock
 from actorjobs.errors import DuplicateRun, RunStateConflict
 from tests.store.conformance.features.dependencies import after
 from tests.store.conformance.features.uniqueness import PAYLOAD, dispatch_duplicate, unique
-from tests.store.conformance.support import accepted, brought_to, cancel_run, end, envelope, later, taken
+from tests.store.conformance.support import cancel_run, claim_new_run, create_run_in, end, envelope, insert_runs, later
 from tests.store.databases import write_limit
 from tests.store.support import end_with_journal, fail_with_compensation, read_last_event, read_row, record_step
 
@@ -23,8 +23,8 @@ UNIQUE = {"payload": PAYLOAD, "unique": Unique().to_json()}
 
 
 async def test_each_canceled_run_records_the_event_for_its_state(store: Store, clock: VirtualClock) -> None:
-    [waiting] = await accepted(store, envelope())
-    running = await taken(store)
+    [waiting] = await insert_runs(store, envelope())
+    running = await claim_new_run(store)
     suspended = await end_with_journal(store, Outcome.SNOOZED, delay=3600)
     run_ids = [waiting, running.run_id, suspended.run_id]
     await clock.advance(1)
@@ -42,7 +42,7 @@ async def test_forced_cancellation_does_not_wait_for_a_compensation(store: Store
 
 
 async def test_cancel_request_can_be_upgraded_to_a_forced_request_once(store: Store, clock: VirtualClock) -> None:
-    running = await taken(store)
+    running = await claim_new_run(store)
     changes: list[bool] = []
     for force in (False, False, True, True, False):
         changes.append(bool(await store.runs.cancel_many([running.run_id], None, None, force=force)))
@@ -68,7 +68,7 @@ async def test_canceled_dead_letter_is_resumed_only_to_compensate(store: Store, 
 
 async def test_reopened_run_waits_for_its_due_time_unless_it_has_a_journal(store: Store, clock: VirtualClock) -> None:
     suspended = await end_with_journal(store, Outcome.SNOOZED, delay=3600)
-    run_ids = [suspended.run_id, *await accepted(store, envelope(delay=60), envelope(delay=61))]
+    run_ids = [suspended.run_id, *await insert_runs(store, envelope(delay=60), envelope(delay=61))]
     await store.runs.cancel_many(run_ids, None, None, force=True)
     await clock.advance(60)
     await store.runs.reopen_many(run_ids, "fixed", "ann")
@@ -80,8 +80,8 @@ async def test_reopened_run_waits_for_its_due_time_unless_it_has_a_journal(store
 
 
 async def test_superseded_run_is_reopened_only_by_force_once_its_successor_is_deleted(store: Store) -> None:
-    failed = await brought_to(store, RunState.DEAD_LETTERED)
-    [replay] = await accepted(store, await store.runs.envelope(failed.id))
+    failed = await create_run_in(store, RunState.DEAD_LETTERED)
+    [replay] = await insert_runs(store, await store.runs.envelope(failed.id))
     [error] = await store.runs.reopen_many([failed.id], None, None, scope=RetryScope(force=True))
     assert isinstance(error, DuplicateRun)
     assert (error.run_id, (await store.runs.get(failed.id)).state) == (replay, RunState.DEAD_LETTERED)
@@ -92,20 +92,20 @@ async def test_superseded_run_is_reopened_only_by_force_once_its_successor_is_de
 
 
 async def test_run_that_is_blocked_again_needs_no_unique_key(store: Store) -> None:
-    [dependency] = await accepted(store, envelope())
-    [link] = await accepted(store, after(dependency, **UNIQUE))
+    [dependency] = await insert_runs(store, envelope())
+    [link] = await insert_runs(store, after(dependency, **UNIQUE))
     await cancel_run(store, link)
-    await accepted(store, unique())
+    await insert_runs(store, unique())
     assert (await store.runs.reopen(link, None, None)).is_blocked
 
 
 async def test_run_resumes_without_its_key_only_to_finish_a_compensation(store: Store) -> None:
     compensating = await fail_with_compensation(store, "pending", **UNIQUE)
     compensated = await fail_with_compensation(store, **UNIQUE)
-    interrupted = await taken(store, **UNIQUE)
+    interrupted = await claim_new_run(store, **UNIQUE)
     await record_step(store, interrupted, state="pending")
     await end(store, interrupted, Outcome.FAILED, permanent=True)
-    await accepted(store, unique())
+    await insert_runs(store, unique())
     assert (await store.runs.reopen(compensating.run_id, None, None)).state is RunState.QUEUED
     for claim in (compensated, interrupted):
         with pytest.raises(DuplicateRun):
@@ -114,11 +114,11 @@ async def test_run_resumes_without_its_key_only_to_finish_a_compensation(store: 
 
 async def test_reopened_run_takes_the_key_of_its_original_period(store: Store, clock: VirtualClock) -> None:
     rule = Unique(period=3600)
-    [old] = await accepted(store, unique(rule))
+    [old] = await insert_runs(store, unique(rule))
     digest = (await store.runs.get(old)).unique_digest
     await cancel_run(store, old)
     await clock.advance(3600)
-    await accepted(store, unique(rule))
+    await insert_runs(store, unique(rule))
     assert (await store.runs.reopen(old, None, None)).unique_digest == digest
 
 
@@ -126,8 +126,8 @@ async def test_reopened_run_takes_the_key_of_its_original_period(store: Store, c
 
 
 async def test_rescheduling_moves_the_expiry_and_clears_the_partition(store: Store, clock: VirtualClock) -> None:
-    started = await brought_to(store, RunState.RETRYING, expires_in=60)
-    [waiting] = await accepted(store, envelope(expires_in=60))
+    started = await create_run_in(store, RunState.RETRYING, expires_in=60)
+    [waiting] = await insert_runs(store, envelope(expires_in=60))
     await write_limit(store, waiting, "limited")
     due = later(clock.now(), 3600)
     await store.runs.reschedule_many([waiting, started.id], due, "ann")
@@ -139,8 +139,8 @@ async def test_rescheduling_moves_the_expiry_and_clears_the_partition(store: Sto
 
 
 async def test_blocked_run_must_acquire_its_unique_key_to_be_rescheduled(store: Store, clock: VirtualClock) -> None:
-    [dependency] = await accepted(store, envelope())
-    first, second = await accepted(store, after(dependency, **UNIQUE), after(dependency, **UNIQUE))
+    [dependency] = await insert_runs(store, envelope())
+    first, second = await insert_runs(store, after(dependency, **UNIQUE), after(dependency, **UNIQUE))
     await store.runs.reschedule(first, clock.now(), None, force=True)
     assert await dispatch_duplicate(store, unique()) == first
     with pytest.raises(DuplicateRun):
@@ -150,9 +150,9 @@ async def test_blocked_run_must_acquire_its_unique_key_to_be_rescheduled(store: 
 async def test_run_that_lost_its_key_is_not_rescheduled_next_to_the_new_holder(
     store: Store, clock: VirtualClock
 ) -> None:
-    [expired] = await accepted(store, unique(expires_in=60))
+    [expired] = await insert_runs(store, unique(expires_in=60))
     await clock.advance(60)
-    await accepted(store, unique())
+    await insert_runs(store, unique())
     before = await store.runs.get(expired)
     [error] = await store.runs.reschedule_many([expired], None, None)
     assert isinstance(error, DuplicateRun)
@@ -163,4 +163,4 @@ async def test_run_that_is_being_canceled_is_rescheduled_without_its_key(store: 
     suspended = await end_with_journal(store, Outcome.SNOOZED, delay=3600, **UNIQUE)
     await cancel_run(store, suspended.run_id)
     await store.runs.reschedule_many([suspended.run_id], None, None)
-    await accepted(store, unique())
+    await insert_runs(store, unique())

@@ -24,18 +24,26 @@ from tests.store.conformance.features.dependencies import after, unblock
 from tests.store.conformance.support import (
     JOB,
     QUEUE,
-    accepted,
-    brought_to,
+    build_settlement,
     cancel_run,
+    claim_new_run,
+    create_run_in,
     end,
-    ending,
     envelope,
     expire,
+    insert_runs,
     settle,
-    taken,
 )
 from tests.store.databases import Stores
-from tests.store.support import define, encrypting, fetch, knowing, read_last_event, read_row, write_row
+from tests.store.support import (
+    build_cipher,
+    build_encrypting_cipher,
+    define,
+    fetch,
+    read_last_event,
+    read_row,
+    write_row,
+)
 
 Advance = Callable[..., Awaitable[UnblockResult]]
 
@@ -55,9 +63,9 @@ def list_due(result: UnblockResult) -> list[str]:
 async def test_unblocked_run_is_due_now_and_loses_its_dependencies(
     store: Store, clock: VirtualClock, advance: Advance
 ) -> None:
-    finished = await taken(store)
-    running = await taken(store)
-    ready, waiting = await accepted(store, after(finished.run_id), after(finished.run_id, running.run_id))
+    finished = await claim_new_run(store)
+    running = await claim_new_run(store)
+    ready, waiting = await insert_runs(store, after(finished.run_id), after(finished.run_id, running.run_id))
     before = await read_row(store, ready)
     await end(store, finished)
     await clock.advance(5)
@@ -70,8 +78,8 @@ async def test_unblocked_run_is_due_now_and_loses_its_dependencies(
 
 @both_paths
 async def test_expired_dependency_cancels_its_dependents(store: Store, clock: VirtualClock, advance: Advance) -> None:
-    [expired] = await accepted(store, envelope(expires_in=0))
-    [dependent] = await accepted(store, after(expired))
+    [expired] = await insert_runs(store, envelope(expires_in=0))
+    [dependent] = await insert_runs(store, after(expired))
     await expire(store)
     [summary] = (await advance(store, expired)).canceled
     assert (summary.run_id, summary.state) == (dependent, RunState.CANCELED)
@@ -82,15 +90,15 @@ async def test_expired_dependency_cancels_its_dependents(store: Store, clock: Vi
 
 
 async def test_canceled_dependency_cancels_a_dependent_that_also_waits_for_another_run(store: Store) -> None:
-    canceled, waiting = await accepted(store, envelope(), envelope())
-    [dependent] = await accepted(store, after(canceled, waiting))
+    canceled, waiting = await insert_runs(store, envelope(), envelope())
+    [dependent] = await insert_runs(store, after(canceled, waiting))
     await cancel_run(store, canceled)
     assert [summary.run_id for summary in (await unblock(store, canceled)).canceled] == [dependent]
 
 
 async def test_only_blocked_runs_of_the_namespace_are_unblocked(store: Store, foreign: Store) -> None:
-    dependency = await taken(store)
-    canceled, blocked = await accepted(store, after(dependency.run_id), after(dependency.run_id))
+    dependency = await claim_new_run(store)
+    canceled, blocked = await insert_runs(store, after(dependency.run_id), after(dependency.run_id))
     await cancel_run(store, canceled)
     await end(store, dependency)
     assert await store.dependencies.list_dependents(dependency.run_id) == [blocked]
@@ -103,8 +111,8 @@ async def test_full_page_of_dependents_asks_for_another_call(
     store: Store, advance: Advance, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(unblocking, "BATCH_SIZE", 2)
-    dependency = await taken(store)
-    dependents = await accepted(store, after(dependency.run_id), after(dependency.run_id))
+    dependency = await claim_new_run(store)
+    dependents = await insert_runs(store, after(dependency.run_id), after(dependency.run_id))
     await end(store, dependency)
     result = await advance(store, dependency.run_id)
     assert (list_due(result), result.has_more) == (dependents, True)
@@ -114,30 +122,30 @@ async def test_runs_that_cannot_advance_do_not_fill_the_page_of_a_sweep(
     store: Store, foreign: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(unblocking, "BATCH_SIZE", 2)
-    dead = await brought_to(store, RunState.DEAD_LETTERED)
-    await accepted(store, after(dead.id), after(await store.batches.open(new_id(), "import")))
+    dead = await create_run_in(store, RunState.DEAD_LETTERED)
+    await insert_runs(store, after(dead.id), after(await store.batches.open(new_id(), "import")))
     dependents: list[str] = []
     for client in (foreign, store):
-        dependency = await taken(client)
-        dependents += await accepted(client, after(dependency.run_id))
+        dependency = await claim_new_run(client)
+        dependents += await insert_runs(client, after(dependency.run_id))
         await end(client, dependency)
     result = await sweep(store)
     assert (list_due(result), result.has_more) == (dependents[1:], False)
 
 
 async def test_dependents_are_found_beyond_the_first_rows_of_the_table(store: Store) -> None:
-    [waiting] = await accepted(store, envelope())
-    await accepted(store, *(after(waiting) for _ in range(unblocking.SMALL_TABLE_ROWS)))
-    dependency = await taken(store)
-    dependents = await accepted(store, after(dependency.run_id))
+    [waiting] = await insert_runs(store, envelope())
+    await insert_runs(store, *(after(waiting) for _ in range(unblocking.SMALL_TABLE_ROWS)))
+    dependency = await claim_new_run(store)
+    dependents = await insert_runs(store, after(dependency.run_id))
     await end(store, dependency)
     assert list_due(await unblock(store, dependency.run_id)) == dependents
 
 
 @both_paths
 async def test_run_that_awaits_a_result_is_resumed(store: Store, advance: Advance) -> None:
-    child = await taken(store)
-    parent = await taken(store)
+    child = await claim_new_run(store)
+    parent = await claim_new_run(store)
     wait = Wait(Entry("wait", "wait"), (), (child.run_id,), is_new=True, is_due=False, is_cancelable=True)
     await store.journal.wait([(parent.fence, wait)])
     await end(store, parent, Outcome.SUSPENDED, delay=3600, suspension=Suspension(awaits=("wait",)))
@@ -146,7 +154,7 @@ async def test_run_that_awaits_a_result_is_resumed(store: Store, advance: Advanc
 
 
 async def test_sweep_delivers_a_message_that_raced_with_the_dispatch_of_its_recipient(store: Store) -> None:
-    recipient = await taken(store)
+    recipient = await claim_new_run(store)
     wait = Wait(Entry("wait", "wait"), ("approval",), (), is_new=True, is_due=False, is_cancelable=True)
     await store.journal.wait([(recipient.fence, wait)])
     await end(store, recipient, Outcome.SUSPENDED, delay=3600, suspension=Suspension(awaits=("wait",)))
@@ -164,7 +172,7 @@ async def test_sweep_delivers_a_message_that_raced_with_the_dispatch_of_its_reci
 async def test_dependent_of_a_batch_starts_when_the_batch_has_succeeded(store: Store, advance: Advance) -> None:
     outer = await store.batches.open(new_id(), "outer")
     batch = await store.batches.open(new_id(), "import", parent=outer)
-    dependents = await accepted(store, after(batch))
+    dependents = await insert_runs(store, after(batch))
     assert await advance(store, batch) == UnblockResult()
     await store.batches.seal(batch)
     result = await store.dependencies.unblock((), [batch, "corrupt"])
@@ -182,7 +190,7 @@ async def test_batch_reports_its_callbacks_before_it_ends(store: Store) -> None:
 
 async def test_resumed_batch_is_open_only_if_it_was_not_sealed(store: Store, foreign: Store) -> None:
     unsealed, sealed, other = [await store.batches.open(new_id(), "import") for _ in range(3)]
-    await accepted(store, envelope(batch=sealed))
+    await insert_runs(store, envelope(batch=sealed))
     await store.batches.seal(sealed)
     for batch in (unsealed, sealed, other):
         await store.batches.cancel(batch)
@@ -203,10 +211,10 @@ async def test_resumed_batch_is_open_only_if_it_was_not_sealed(store: Store, for
 async def test_merged_payload_is_encrypted_and_waits_for_a_process_with_the_key(
     stores: Stores, store: Store, every_url: str
 ) -> None:
-    keyed = await stores.opened(every_url, cipher=encrypting())
-    dependency = await taken(keyed)
-    [link] = await accepted(store, after(dependency.run_id, input_fields=("url",)))
-    [unique] = await accepted(keyed, after(dependency.run_id, unique=Unique().to_json()))
+    keyed = await stores.open(every_url, cipher=build_encrypting_cipher())
+    dependency = await claim_new_run(keyed)
+    [link] = await insert_runs(store, after(dependency.run_id, input_fields=("url",)))
+    [unique] = await insert_runs(keyed, after(dependency.run_id, unique=Unique().to_json()))
     await end(keyed, dependency, result='{"url":"secret"}')
     assert await unblock(store, dependency.run_id) == UnblockResult()
     assert list_due(await unblock(keyed, dependency.run_id)) == [link, unique]
@@ -217,11 +225,11 @@ async def test_merged_payload_is_encrypted_and_waits_for_a_process_with_the_key(
 
 
 async def test_rejected_result_dead_letters_only_the_runs_that_take_it(store: Store) -> None:
-    dependency = await taken(store)
+    dependency = await claim_new_run(store)
     link = after(dependency.run_id, input_fields=("url",))
     others = [after(dependency.run_id), after(dependency.run_id, unique=Unique().to_json())]
-    await accepted(store, link, *others)
-    success = ending(dependency)
+    await insert_runs(store, link, *others)
+    success = build_settlement(dependency)
     await settle(store, replace(success, decision=replace(success.decision, reason=RESULT_REJECTED)))
     result = await unblock(store, dependency.run_id)
     assert [(summary.run_id, summary.state) for summary in result.failed] == [(link.id, RunState.DEAD_LETTERED)]
@@ -229,8 +237,8 @@ async def test_rejected_result_dead_letters_only_the_runs_that_take_it(store: St
 
 
 async def test_result_of_another_version_is_not_merged(store: Store) -> None:
-    dependency = await taken(store)
-    [link] = await accepted(store, after(dependency.run_id, input_fields=("url",)))
+    dependency = await claim_new_run(store)
+    [link] = await insert_runs(store, after(dependency.run_id, input_fields=("url",)))
     await end(store, dependency, result='{"url":"x"}')
     await write_row(store, dependency.run_id, result_version=2)
     assert [summary.run_id for summary in (await unblock(store, dependency.run_id)).failed] == [link]
@@ -238,9 +246,9 @@ async def test_result_of_another_version_is_not_merged(store: Store) -> None:
 
 
 async def test_corrupt_payload_or_rule_cancels_only_its_own_run(store: Store) -> None:
-    dependency = await taken(store)
-    corrupt, intact = await accepted(store, *(after(dependency.run_id, input_fields=("url",)) for _ in range(2)))
-    [unique] = await accepted(store, after(dependency.run_id, unique=Unique().to_json()))
+    dependency = await claim_new_run(store)
+    corrupt, intact = await insert_runs(store, *(after(dependency.run_id, input_fields=("url",)) for _ in range(2)))
+    [unique] = await insert_runs(store, after(dependency.run_id, unique=Unique().to_json()))
     await write_row(store, corrupt, payload="{")
     await write_row(store, unique, uniqueness_config="{")
     await end(store, dependency, result='{"url":"x"}')
@@ -250,9 +258,9 @@ async def test_corrupt_payload_or_rule_cancels_only_its_own_run(store: Store) ->
 
 
 async def test_merged_payload_must_fit_the_size_limit_in_bytes(stores: Stores, every_url: str) -> None:
-    store = await stores.opened(every_url, cipher=knowing(define(max_size=2048)))
-    dependency = await taken(store)
-    fitting, large = await accepted(
+    store = await stores.open(every_url, cipher=build_cipher(define(max_size=2048)))
+    dependency = await claim_new_run(store)
+    fitting, large = await insert_runs(
         store, *(after(dependency.run_id, input_fields=("s",), payload={"n": n}) for n in (1, 10))
     )
     text = "é" * ((2048 - len('{"n":1,"s":""}')) // 2)
@@ -265,9 +273,9 @@ async def test_merged_payload_must_fit_the_size_limit_in_bytes(stores: Stores, e
 
 
 async def test_only_blocked_dependents_of_dead_letters_are_stuck(store: Store, foreign: Store) -> None:
-    dead = await brought_to(store, RunState.DEAD_LETTERED)
-    [waiting] = await accepted(store, envelope())
-    canceled, *stuck, _ = await accepted(store, after(dead.id), after(dead.id), after(dead.id), after(waiting))
+    dead = await create_run_in(store, RunState.DEAD_LETTERED)
+    [waiting] = await insert_runs(store, envelope())
+    canceled, *stuck, _ = await insert_runs(store, after(dead.id), after(dead.id), after(dead.id), after(waiting))
     await cancel_run(store, canceled)
     expected = [
         Dependency(run_id=run_id, depends_on_id=dead.id, is_batch=False, name=JOB, state="dead_lettered")
@@ -280,12 +288,12 @@ async def test_only_blocked_dependents_of_dead_letters_are_stuck(store: Store, f
 
 async def test_dependency_on_a_batch_is_listed_with_its_name_and_state(store: Store) -> None:
     batch = await store.batches.open(new_id(), "import")
-    listed, _ = await accepted(store, after(batch), after(batch))
+    listed, _ = await insert_runs(store, after(batch), after(batch))
     expected = Dependency(run_id=listed, depends_on_id=batch, is_batch=True, name="import", state="open")
     assert await store.dependencies.list_for_runs([listed]) == [expected]
 
 
 async def test_current_run_of_a_failed_run_is_its_replay(store: Store) -> None:
-    failed = await brought_to(store, RunState.DEAD_LETTERED)
-    [replay] = await accepted(store, await store.runs.envelope(failed.id))
+    failed = await create_run_in(store, RunState.DEAD_LETTERED)
+    [replay] = await insert_runs(store, await store.runs.envelope(failed.id))
     assert await store.dependencies.find_current(failed.id) == replay

@@ -12,13 +12,13 @@ from actorjobs._support.clock import VirtualClock
 from actorjobs.errors import DuplicateRun
 from tests.store.conformance.features.dependencies import after, unblock
 from tests.store.conformance.features.uniqueness import NEW_TRACE, OLD_TRACE, PAYLOAD, dispatch_duplicate, unique
-from tests.store.conformance.support import JOB, accepted, brought_to, cancel_run, end, later, take, taken
+from tests.store.conformance.support import JOB, cancel_run, claim_new_run, create_run_in, end, insert_runs, later, take
 from tests.store.databases import Stores
 from tests.store.support import (
-    encrypting,
+    build_cipher,
+    build_encrypting_cipher,
     end_with_journal,
     fetch,
-    knowing,
     read_last_event,
     read_row,
     write_row,
@@ -36,12 +36,12 @@ def unique_after(dependency: str, rule: Unique, payload: object = PAYLOAD) -> En
 
 
 async def test_waiting_run_loses_its_key_when_it_expires(store: Store, clock: VirtualClock) -> None:
-    running = await taken(store, tenant="acme", payload=PAYLOAD, unique=Unique().to_json(), expires_in=60)
-    [waiting] = await accepted(store, unique(expires_in=60))
+    running = await claim_new_run(store, tenant="acme", payload=PAYLOAD, unique=Unique().to_json(), expires_in=60)
+    [waiting] = await insert_runs(store, unique(expires_in=60))
     await clock.advance(59.999)
     assert await dispatch_duplicate(store, unique()) == waiting
     await clock.advance(0.001)
-    await accepted(store, unique())
+    await insert_runs(store, unique())
     assert await dispatch_duplicate(store, unique(tenant="acme")) == running.run_id
 
 
@@ -51,22 +51,22 @@ async def test_unfinished_run_loses_its_key_at_a_deadline_that_a_retry_restarts(
     @aj.job(JOB, deadline=60)
     async def durable(ctx: aj.DurableContext, email: str, n: int) -> None: ...
 
-    store = await stores.opened(every_url, clock=clock, cipher=knowing(get_definition(durable)))
+    store = await stores.open(every_url, clock=clock, cipher=build_cipher(get_definition(durable)))
     daily = Unique(period=86400)
-    succeeded = await brought_to(store, RunState.SUCCEEDED, payload=PAYLOAD, unique=daily.to_json())
-    waiting, retried = await accepted(store, unique(), unique(tenant="retried"))
+    succeeded = await create_run_in(store, RunState.SUCCEEDED, payload=PAYLOAD, unique=daily.to_json())
+    waiting, retried = await insert_runs(store, unique(), unique(tenant="retried"))
     await cancel_run(store, retried)
     await clock.advance(59)
     assert await dispatch_duplicate(store, unique()) == waiting
     await clock.advance(1)
-    await accepted(store, unique())
+    await insert_runs(store, unique())
     assert await dispatch_duplicate(store, unique(daily)) == succeeded.id
     await store.runs.reopen(retried, None, None)
     assert await dispatch_duplicate(store, unique(tenant="retried")) == retried
 
 
 async def test_expired_run_is_replaced_instead_of_losing_its_key(store: Store, clock: VirtualClock) -> None:
-    [first] = await accepted(store, unique(REPLACE, expires_in=60))
+    [first] = await insert_runs(store, unique(REPLACE, expires_in=60))
     await clock.advance(60)
     assert await dispatch_duplicate(store, unique(REPLACE)) == first
     run = await store.runs.get(first)
@@ -79,7 +79,7 @@ async def test_expired_run_is_replaced_instead_of_losing_its_key(store: Store, c
 async def test_replacement_keeps_the_batch_and_key_but_clears_progress(store: Store, clock: VirtualClock) -> None:
     batch = await store.batches.open(new_id(), "import")
     holder = unique(Unique(("email",)), batch=batch, is_intermediate=True, idempotency_key="k", key_expires_in=600)
-    [first] = await accepted(store, holder)
+    [first] = await insert_runs(store, holder)
     now = clock.now()
     counters = {"failures": 1, "lost_attempts": 1, "forgiven_losses": 1}
     progress = {"order_at": now, "order_inserted_at": now, "root_traceparent": OLD_TRACE, "result": "1", "reason": "x"}
@@ -97,7 +97,7 @@ async def test_replacement_keeps_the_batch_and_key_but_clears_progress(store: St
 
 
 async def test_deduplication_key_changes_only_with_the_arguments(store: Store) -> None:
-    [first] = await accepted(store, unique(REPLACE))
+    [first] = await insert_runs(store, unique(REPLACE))
     changes = [{"payload": CHANGED}, {"constructor_args": {"locale": "de"}}]
     fields: dict[str, object] = {}
     for change in changes:
@@ -109,7 +109,7 @@ async def test_deduplication_key_changes_only_with_the_arguments(store: Store) -
 
 
 async def test_errors_and_logs_are_withheld_only_if_the_payload_changes(store: Store) -> None:
-    [first] = await accepted(store, unique(REPLACE, traceparent=OLD_TRACE))
+    [first] = await insert_runs(store, unique(REPLACE, traceparent=OLD_TRACE))
     [claim] = await take(store)
     error = ErrorInfo(name="ValueError", message="secret")
     await end(store, claim, Outcome.FAILED, error=error, log='["secret"]')
@@ -125,8 +125,8 @@ async def test_errors_and_logs_are_withheld_only_if_the_payload_changes(store: S
 
 
 async def test_replacement_is_encrypted_for_the_run_that_it_overwrites(stores: Stores, every_url: str) -> None:
-    store = await stores.opened(every_url, cipher=encrypting())
-    [first] = await accepted(store, unique(REPLACE))
+    store = await stores.open(every_url, cipher=build_encrypting_cipher())
+    [first] = await insert_runs(store, unique(REPLACE))
     await dispatch_duplicate(store, unique(REPLACE, payload=CHANGED))
     assert "example.org" not in (await read_row(store, first)).payload
     assert (await store.runs.get(first)).payload == CHANGED
@@ -135,7 +135,7 @@ async def test_replacement_is_encrypted_for_the_run_that_it_overwrites(stores: S
 async def test_max_wait_caps_the_due_time_but_never_moves_it_into_the_past(store: Store, clock: VirtualClock) -> None:
     rule = Unique(("email",), on_conflict="replace", max_wait=20)
     start = clock.now()
-    [first] = await accepted(store, unique(rule, delay=10))
+    [first] = await insert_runs(store, unique(rule, delay=10))
     for due in (18, 20, 24):
         await clock.advance(8)
         await dispatch_duplicate(store, unique(rule, delay=10))
@@ -155,7 +155,7 @@ async def test_run_with_a_journal_is_not_replaced(store: Store) -> None:
 async def test_retried_runs_compete_for_a_key_only_within_their_tenant_and_job(store: Store) -> None:
     run_ids: list[str] = []
     for tenant, job in ((None, JOB), ("acme", JOB), (None, "suite:other"), (None, JOB)):
-        run_ids += await accepted(store, unique(tenant=tenant, job=job))
+        run_ids += await insert_runs(store, unique(tenant=tenant, job=job))
         await cancel_run(store, run_ids[-1])
     *reopened, error = await store.runs.reopen_many(run_ids, None, None)
     assert reopened == list(await store.runs.get_each(run_ids[:3]))
@@ -164,10 +164,10 @@ async def test_retried_runs_compete_for_a_key_only_within_their_tenant_and_job(s
 
 
 async def test_first_unblocked_duplicate_takes_the_key_and_the_dependents_of_the_others(store: Store) -> None:
-    dependency = await taken(store)
-    [first] = await accepted(store, unique_after(dependency.run_id, Unique()))
-    [second] = await accepted(store, unique_after(dependency.run_id, Unique()))
-    [dependent] = await accepted(store, after(second))
+    dependency = await claim_new_run(store)
+    [first] = await insert_runs(store, unique_after(dependency.run_id, Unique()))
+    [second] = await insert_runs(store, unique_after(dependency.run_id, Unique()))
+    [dependent] = await insert_runs(store, after(second))
     await end(store, dependency)
     result = await unblock(store, dependency.run_id)
     assert [attempt.run_id for attempt in result.due] == [first]
@@ -179,33 +179,35 @@ async def test_first_unblocked_duplicate_takes_the_key_and_the_dependents_of_the
 
 
 async def test_unblocked_duplicates_compete_in_the_order_of_their_dispatches(store: Store, clock: VirtualClock) -> None:
-    dependency = await taken(store)
+    dependency = await claim_new_run(store)
     # An envelope gets its ID when it is built, so these IDs are not in the order of the dispatches.
     third, first, second = (unique_after(dependency.run_id, REPLACE, PAYLOAD | {"n": n}) for n in (3, 1, 2))
-    await accepted(store, first)
+    await insert_runs(store, first)
     await clock.advance(1)
-    await accepted(store, second, third)
+    await insert_runs(store, second, third)
     await end(store, dependency)
     assert [attempt.run_id for attempt in (await unblock(store, dependency.run_id)).due] == [first.id]
     assert (await store.runs.get(first.id)).payload["n"] == 3
 
 
 async def test_unblocked_run_replaces_only_a_waiting_duplicate_and_only_on_request(store: Store) -> None:
-    dependency = await taken(store)
+    dependency = await claim_new_run(store)
     rules = {"running": REPLACE, "replaced": REPLACE, "kept": Unique(("email",))}
-    holders = await accepted(store, *(unique(rule, payload={"email": email, "n": 1}) for email, rule in rules.items()))
+    holders = await insert_runs(
+        store, *(unique(rule, payload={"email": email, "n": 1}) for email, rule in rules.items())
+    )
     await write_row(store, holders[0], state="running")
     for email, rule in rules.items():
-        await accepted(store, unique_after(dependency.run_id, rule, {"email": email, "n": 2}))
+        await insert_runs(store, unique_after(dependency.run_id, rule, {"email": email, "n": 2}))
     await end(store, dependency)
     assert len((await unblock(store, dependency.run_id)).canceled) == 3
     assert [run.payload["n"] for run in await store.runs.get_each(holders)] == [1, 2, 1]
 
 
 async def test_unblocked_run_takes_the_key_of_an_expired_run(store: Store, clock: VirtualClock) -> None:
-    dependency = await taken(store)
-    await accepted(store, unique(expires_in=60))
-    [link] = await accepted(store, unique_after(dependency.run_id, Unique()))
+    dependency = await claim_new_run(store)
+    await insert_runs(store, unique(expires_in=60))
+    [link] = await insert_runs(store, unique_after(dependency.run_id, Unique()))
     await end(store, dependency)
     await clock.advance(60)
     await unblock(store, dependency.run_id)
@@ -216,9 +218,9 @@ async def test_unblocked_run_takes_the_key_of_its_merged_payload_in_the_current_
     store: Store, clock: VirtualClock
 ) -> None:
     rule = Unique(period=3600)
-    dependency = await taken(store)
+    dependency = await claim_new_run(store)
     link = after(dependency.run_id, input_fields=("n",), unique=rule.to_json(), payload={"email": PAYLOAD["email"]})
-    await accepted(store, link)
+    await insert_runs(store, link)
     await end(store, dependency, result='{"n":2}')
     await clock.advance(3600)
     await unblock(store, dependency.run_id)

@@ -17,7 +17,7 @@ from actorjobs._store.limits.chunks import select_members
 from actorjobs._store.sql.limits import ChunkRow
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
-from tests.store.conformance.features.limits import OTHER, accepted
+from tests.store.conformance.features.limits import OTHER, insert_runs
 from tests.store.conformance.support import JOB, QUEUE, envelope
 from tests.store.limits.support import claim_all, claim_once, start_worker, use_limits
 from tests.store.support import write_row
@@ -63,9 +63,9 @@ def test_runs_share_a_call_only_if_they_are_alike_and_fit(rows: list[ChunkRow], 
 
 async def test_chunk_starts_when_it_is_full_or_has_waited(store: Store, clock: VirtualClock) -> None:
     await start_worker(store, job=define_chunked(aj.Chunk(2, wait=5)))
-    [oldest] = await accepted(store, envelope(tenant="b"))
+    [oldest] = await insert_runs(store, envelope(tenant="b"))
     await clock.advance(2)
-    run_ids = await accepted(store, *(envelope(tenant="a") for _ in range(3)), envelope(job=OTHER))
+    run_ids = await insert_runs(store, *(envelope(tenant="a") for _ in range(3)), envelope(job=OTHER))
     assert list_calls(await claim_all(store)) == [run_ids[:2], run_ids[3:]]
     assert await claim_once(store) == ClaimResult(claims=(), next_due=3, is_postponed=True)
     await clock.advance(3)
@@ -78,7 +78,7 @@ async def test_chunk_starts_when_it_is_full_or_has_waited(store: Store, clock: V
 @pytest.mark.parametrize("limit", [aj.Concurrency(2, key="api"), aj.Rate(2, per=60, key="api")], ids=repr)
 async def test_limits_count_calls_instead_of_runs(store: Store, limit: aj.Concurrency | aj.Rate) -> None:
     await start_worker(store, job=define_chunked(aj.Chunk(2), limit))
-    run_ids = await accepted(store, *(envelope() for _ in range(6)))
+    run_ids = await insert_runs(store, *(envelope() for _ in range(6)))
     calls = await claim_all(store)
     assert list_calls(calls) == [run_ids[:2], run_ids[2:4]]
     assert [follower.partition_key for claim in calls for follower in claim.followers] == ["", ""]
@@ -86,7 +86,7 @@ async def test_limits_count_calls_instead_of_runs(store: Store, limit: aj.Concur
 
 async def test_poison_candidates_are_claimed_alone_without_waiting(store: Store) -> None:
     await start_worker(store, job=define_chunked(aj.Chunk(3, wait=5)))
-    candidate, _ = await accepted(store, envelope(), envelope())
+    candidate, _ = await insert_runs(store, envelope(), envelope())
     await write_row(store, candidate, lost_attempts=POISON_CANDIDATE_THRESHOLD)
     assert list_calls(await claim_all(store, poison_candidates=True)) == [[candidate]]
 
@@ -94,18 +94,18 @@ async def test_poison_candidates_are_claimed_alone_without_waiting(store: Store)
 async def test_one_claim_takes_a_bounded_number_of_chunks(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(claims, "MAX_CHUNKS", 2)
     await start_worker(store, job=define_chunked(aj.Chunk(2)))
-    await accepted(store, *(envelope(tenant=tenant) for tenant in "abcd"))
+    await insert_runs(store, *(envelope(tenant=tenant) for tenant in "abcd"))
     assert [len((await claim_once(store, limit=limit)).claims) for limit in (1, 100)] == [1, 2]
 
 
 async def test_outdated_chunk_is_released_with_its_followers(store: Store) -> None:
     await start_worker(store, job=define_chunked(aj.Chunk(2)))
-    run_ids = await accepted(store, envelope(), envelope())
+    run_ids = await insert_runs(store, envelope(), envelope())
     use_limits(store, job=define_chunked(aj.Chunk(2), aj.Concurrency(1, key="new")))
     assert list_calls(await claim_all(store)) == [run_ids]
 
 
 async def test_claim_follows_a_single_chunk(store: Store) -> None:
     await start_worker(store, job=define_chunked(aj.Chunk(2)))
-    run_ids = await accepted(store, *(envelope() for _ in range(4)))
+    run_ids = await insert_runs(store, *(envelope() for _ in range(4)))
     assert list_calls(await claim_all(store, include_next_due=False)) == [run_ids[:2], run_ids[2:]]

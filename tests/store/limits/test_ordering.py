@@ -22,7 +22,7 @@ from actorjobs._support.clock import VirtualClock
 from actorjobs._support.pacing import get_pacing
 from tests.store.conformance import OpenStore
 from tests.store.conformance.claim import ids
-from tests.store.conformance.features.limits import accepted
+from tests.store.conformance.features.limits import insert_runs
 from tests.store.conformance.support import JOB, QUEUE, cancel_run, end, later, row_to_claim, take
 from tests.store.limits.support import (
     OTHER_QUEUE,
@@ -46,7 +46,7 @@ async def list_parked(store: Store, run_ids: list[str]) -> list[bool]:
 
 async def park_behind_retry(store: Store, customer: str, count: int = 2) -> list[str]:
     """Return a head that retries in a minute, followed by the parked runs."""
-    run_ids = await accepted(store, *(for_customer(customer) for _ in range(count)))
+    run_ids = await insert_runs(store, *(for_customer(customer) for _ in range(count)))
     [head] = await claim_all(store)
     await end(store, head, Outcome.FAILED, delay=60)
     assert await claim_all(store) == []
@@ -103,10 +103,10 @@ def test_only_the_checked_head_of_an_ordered_partition_may_start() -> None:
 
 async def test_runs_of_a_key_start_one_at_a_time_regardless_of_priority(store: Store, foreign: Store) -> None:
     use_limits(foreign, ORDERED)
-    await accepted(foreign, for_customer("a"))
+    await insert_runs(foreign, for_customer("a"))
     await start_worker(store, ORDERED)
-    in_order = await accepted(store, *(for_customer("a", priority=priority) for priority in (0, 9, 4)))
-    independent = await accepted(store, for_customer("b"), for_customer(None), for_customer(None))
+    in_order = await insert_runs(store, *(for_customer("a", priority=priority) for priority in (0, 9, 4)))
+    independent = await insert_runs(store, for_customer("b"), for_customer(None), for_customer(None))
     *others, head = await claim_all(store)
     assert sorted(ids(others)) == independent
     started = [head.run_id]
@@ -130,15 +130,15 @@ async def test_parking_affects_only_one_queue_and_namespace(store: Store, foreig
     await start_worker(store, ORDERED)
     use_limits(foreign, ORDERED)
     await park_behind_retry(store, "a", 1)
-    run_ids = await accepted(store, for_customer("a"), for_customer("a", queue=OTHER_QUEUE))
-    run_ids += await accepted(foreign, for_customer("a"))
+    run_ids = await insert_runs(store, for_customer("a"), for_customer("a", queue=OTHER_QUEUE))
+    run_ids += await insert_runs(foreign, for_customer("a"))
     await claim_all(store)
     assert await list_parked(store, run_ids) == [True, False, False]
 
 
 async def test_head_in_another_queue_blocks_its_key(store: Store) -> None:
     await start_worker(store, ORDERED)
-    _, second = await accepted(store, for_customer("a", queue=OTHER_QUEUE), for_customer("a"))
+    _, second = await insert_runs(store, for_customer("a", queue=OTHER_QUEUE), for_customer("a"))
     assert await claim_all(store) == []
     [head] = await claim_all(store, queue=OTHER_QUEUE)
     assert await claim_all(store) == []
@@ -148,7 +148,7 @@ async def test_head_in_another_queue_blocks_its_key(store: Store) -> None:
 
 async def test_poison_candidate_blocks_its_key_and_is_not_parked(store: Store) -> None:
     await start_worker(store, ORDERED)
-    run_ids = await accepted(store, for_customer("a"), for_customer("a"))
+    run_ids = await insert_runs(store, for_customer("a"), for_customer("a"))
     await write_row(store, run_ids[0], lost_attempts=POISON_CANDIDATE_THRESHOLD)
     assert await claim_all(store) == []
     assert await list_parked(store, run_ids) == [False, True]
@@ -159,7 +159,7 @@ async def test_new_run_unparks_the_head_of_its_key(store: Store) -> None:
     await start_worker(store, ORDERED)
     canceled, parked = await park_behind_retry(store, "a")
     await cancel_run(store, canceled)
-    await accepted(store, for_customer("a"), for_customer("b"))
+    await insert_runs(store, for_customer("a"), for_customer("b"))
     assert len((await claim_once(store)).claims) >= 1  # A claim that finds a run does not sweep.
     assert await list_parked(store, [parked]) == [False]
 

@@ -20,7 +20,7 @@ from actorjobs._store.schema.tables import schedules
 from actorjobs.errors import DuplicateRun, IdempotencyConflict
 from tests.store.conformance.features.dependencies import after
 from tests.store.conformance.features.schedules import put, schedule, tick
-from tests.store.conformance.support import JOB, accepted, ending, envelope, take
+from tests.store.conformance.support import JOB, build_settlement, envelope, insert_runs, take
 from tests.store.round_trips.support import Trial, operation
 
 DEBOUNCE = Unique(while_="queued", on_conflict="replace")
@@ -43,7 +43,7 @@ def build(trial: Trial, rule: Unique | None = None, *, keyed: bool = False, **fi
 
 
 async def start(trial: Trial, envelopes: Sequence[Envelope]) -> list[Claim]:
-    await accepted(trial.store, *envelopes)
+    await insert_runs(trial.store, *envelopes)
     claims = {claim.run_id: claim for claim in await take(trial.store, queue=envelopes[0].queue, limit=1000)}
     return [claims[item.id] for item in envelopes]
 
@@ -51,7 +51,7 @@ async def start(trial: Trial, envelopes: Sequence[Envelope]) -> list[Claim]:
 async def finish(
     trial: Trial, claims: Sequence[Claim], outcome: Outcome = Outcome.SUCCEEDED, **fields: Any
 ) -> list[str]:
-    assert all(await trial.store.attempts.settle([ending(claim, outcome, **fields) for claim in claims]))
+    assert all(await trial.store.attempts.settle([build_settlement(claim, outcome, **fields) for claim in claims]))
     return [claim.run_id for claim in claims]
 
 
@@ -73,7 +73,7 @@ async def repeat(trial: Trial, envelopes: Sequence[Envelope], ids: Sequence[str]
 @operation("by admin", dispatched_by="ann")
 async def dispatch(trial: Trial, **fields: Any) -> None:
     with trial.measure():
-        await accepted(trial.store, *build(trial, **fields))
+        await insert_runs(trial.store, *build(trial, **fields))
 
 
 @operation("keys", size=200, at_most=30, keyed=True)
@@ -82,7 +82,7 @@ async def dispatch(trial: Trial, **fields: Any) -> None:
 @operation("while queued", rule=Unique(while_="queued"))
 @operation("debounced", rule=DEBOUNCE, replaced=True)
 async def dispatch_again(trial: Trial, *, replaced: bool = False, **fields: Any) -> None:
-    ids = await accepted(trial.store, *build(trial, **fields))
+    ids = await insert_runs(trial.store, *build(trial, **fields))
     await repeat(trial, build(trial, **fields), ids, replaced=replaced)
 
 
@@ -90,7 +90,7 @@ async def dispatch_again(trial: Trial, *, replaced: bool = False, **fields: Any)
 @operation("keyed", keyed=True)
 async def redeliver(trial: Trial, **fields: Any) -> None:
     envelopes = build(trial, **fields)
-    await repeat(trial, envelopes, await accepted(trial.store, *envelopes))
+    await repeat(trial, envelopes, await insert_runs(trial.store, *envelopes))
 
 
 @operation()
@@ -105,7 +105,7 @@ async def debounce_one_key(trial: Trial) -> None:
 @operation("keys", error=IdempotencyConflict, keyed=True)
 @operation("unique", error=DuplicateRun, rule=Unique(by=("n",), on_conflict="raise"))
 async def dispatch_conflicting(trial: Trial, error: type[Exception], **fields: Any) -> None:
-    await accepted(trial.store, *build(trial, **fields, payload={"n": 1}))
+    await insert_runs(trial.store, *build(trial, **fields, payload={"n": 1}))
     with trial.measure():
         results = await trial.store.dispatches.insert(build(trial, **fields, payload={"n": 1, "other": 2}))
     assert all(isinstance(result, error) for result in results)
@@ -118,7 +118,7 @@ async def upgraded(n: int) -> None: ...
 @operation("keys", job=upgraded, keyed=True)
 @operation("unique", job=upgraded, rule=Unique(by=("n",)))
 async def dispatch_after_release(trial: Trial, job: Any, **fields: Any) -> None:
-    ids = await accepted(trial.store, *build(trial, **fields))
+    ids = await insert_runs(trial.store, *build(trial, **fields))
     definition = get_definition(job)
     trial.store.cipher.jobs[JOB] = definition
     await repeat(trial, build(trial, **fields, job=definition.name, version=definition.version), ids)
@@ -130,7 +130,7 @@ async def dispatch_expired_keys(trial: Trial, outcome: Outcome) -> None:
     claims = await start(trial, build(trial, keyed=True, key_expires_in=0))
     await finish(trial, claims, outcome, permanent=True)
     with trial.measure():
-        await accepted(trial.store, *build(trial, keyed=True))
+        await insert_runs(trial.store, *build(trial, keyed=True))
 
 
 @operation()
@@ -138,10 +138,10 @@ async def take_over_failed_keys(trial: Trial) -> None:
     store = trial.store
     batches = await open_batches(trial)
     claims = await start(trial, build(trial, keyed=True, batch=batches))
-    dependents = await accepted(store, *(after(claim.run_id) for claim in claims))
+    dependents = await insert_runs(store, *(after(claim.run_id) for claim in claims))
     await finish(trial, claims, Outcome.FAILED, permanent=True)
     with trial.measure():
-        ids = await accepted(store, *build(trial, keyed=True))
+        ids = await insert_runs(store, *build(trial, keyed=True))
     assert [run.batch for run in await store.runs.get_each(ids)] == batches
     assert [link.depends_on_id for link in await store.dependencies.list_for_runs(dependents)] == ids
 
@@ -158,16 +158,16 @@ async def replace_retrying(trial: Trial) -> None:
 
 @operation()
 async def dispatch_dependents_twice(trial: Trial) -> None:
-    upstream = [after(other).after for other in await accepted(trial.store, *build(trial))]
+    upstream = [after(other).after for other in await insert_runs(trial.store, *build(trial))]
     fields: dict[str, Any] = {"keyed": True, "after": upstream, "batch": await open_batches(trial)}
     with trial.measure():
-        ids = await accepted(trial.store, *build(trial, **fields))
+        ids = await insert_runs(trial.store, *build(trial, **fields))
     await repeat(trial, build(trial, **fields), ids)
 
 
 @operation()
 async def adopt_and_refill(trial: Trial) -> None:
-    ids = await accepted(trial.store, *build(trial, Unique()))
+    ids = await insert_runs(trial.store, *build(trial, Unique()))
     batches = await open_batches(trial)
     await repeat(trial, build(trial, Unique(), batch=batches), ids)
     for batch in batches:
@@ -181,7 +181,7 @@ async def dispatch_from_repeated_steps(trial: Trial) -> None:
     keys = [f"{GENERATED_KEY}{parent}:step:digest:0" for parent in parents]
     fields: dict[str, Any] = {"parent": parents, "idempotency_key": keys, "queue": "children"}
     with trial.measure():
-        ids = await accepted(trial.store, *build(trial, **fields))
+        ids = await insert_runs(trial.store, *build(trial, **fields))
     assert await take(trial.store)
     await repeat(trial, build(trial, **fields), ids)
 
@@ -190,7 +190,7 @@ async def dispatch_from_repeated_steps(trial: Trial) -> None:
 @operation("replaced", rule=Unique(on_conflict="replace"))
 @operation("debounced", rule=DEBOUNCE)
 async def dispatch_in_transaction(trial: Trial, **fields: Any) -> None:
-    ids = await accepted(trial.store, *build(trial, **fields))
+    ids = await insert_runs(trial.store, *build(trial, **fields))
     url = trial.store.engine.url
     driver = "mysql+pymysql" if url.get_backend_name() == "mysql" else "postgresql+psycopg"
     engine = create_engine(url.set(drivername=driver), connect_args=_NO_TLS[driver])
@@ -210,7 +210,7 @@ async def dispatch_in_transaction(trial: Trial, **fields: Any) -> None:
 
 @operation()
 async def merge_deferred(trial: Trial) -> None:
-    await accepted(trial.store, *build(trial, DEBOUNCE))
+    await insert_runs(trial.store, *build(trial, DEBOUNCE))
     async with trial.store.engine.begin() as tx:
         await trial.store.dispatches.insert_all(build(trial, DEBOUNCE), tx)
     with trial.measure():

@@ -13,7 +13,7 @@ from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.run import new_id
 from actorjobs._store.schema.bulk import lock_rows
 from actorjobs._store.schema.tables import runs
-from tests.store.conformance.support import accepted
+from tests.store.conformance.support import insert_runs
 from tests.store.round_trips.dispatches import DEBOUNCE, build, repeat
 from tests.store.round_trips.support import Trial, count_round_trips
 
@@ -35,7 +35,7 @@ DUPLICATES = {
 @pytest.mark.parametrize("duplicate", DUPLICATES.values(), ids=DUPLICATES)
 async def test_round_trips(any_url: str, duplicate: Duplicate) -> None:
     async def perform(trial: Trial) -> None:
-        ids = await accepted(trial.store, *build(trial, **duplicate.fields))
+        ids = await insert_runs(trial.store, *build(trial, **duplicate.fields))
         await repeat(trial, build(trial, **duplicate.fields), ids, replaced=duplicate.is_replaced)
 
     expected = duplicate.postgres_round_trips if any_url.startswith("postgres") else duplicate.mysql_round_trips
@@ -50,7 +50,7 @@ async def test_statements_are_reused(any_url: str, duplicate: Duplicate) -> None
         executed.add(statement)
 
     async def perform(trial: Trial) -> None:
-        ids = await accepted(trial.store, *build(trial, **duplicate.fields))
+        ids = await insert_runs(trial.store, *build(trial, **duplicate.fields))
         await repeat(trial, build(trial, **duplicate.fields), ids, replaced=duplicate.is_replaced)
         known = set(executed)
         await repeat(trial, build(trial, **duplicate.fields), ids, replaced=duplicate.is_replaced)

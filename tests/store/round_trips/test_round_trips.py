@@ -12,7 +12,7 @@ import pytest
 
 from actorjobs._support import pacing
 from tests.store import round_trips
-from tests.store.databases import emptied
+from tests.store.databases import delete_all_rows
 from tests.store.round_trips.support import OPERATIONS, count_round_trips
 
 SMALL_SIZE = 3
@@ -31,7 +31,7 @@ def disable_throttles(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_round_trips_do_not_grow(any_url: str, name: str) -> None:
     perform, size, at_most = OPERATIONS[name]
     small = await count_round_trips(any_url, perform, SMALL_SIZE)
-    await emptied(any_url)  # Worker IDs are unique across namespaces.
+    await delete_all_rows(any_url)  # Worker IDs are unique across namespaces.
     large = await count_round_trips(any_url, perform, size)
     print(f"{name}: {small} round trips for {SMALL_SIZE}, and {large} for {size}")
     assert 0 < large <= small

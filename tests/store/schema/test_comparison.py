@@ -9,7 +9,7 @@ from sqlalchemy import text
 
 import actorjobs as aj
 from actorjobs._store.store import Store
-from tests.store.conformance.support import accepted, envelope
+from tests.store.conformance.support import envelope, insert_runs
 from tests.store.databases import Stores, create_database, drop_database
 
 
@@ -29,7 +29,7 @@ async def execute(store: Store, *statements: str) -> None:
 
 
 async def test_only_incompatible_changes_are_rejected(scratch_url: str, stores: Stores) -> None:
-    store = await stores.opened(scratch_url)
+    store = await stores.open(scratch_url)
     await execute(
         store,
         "CREATE TABLE actorjobs_future (id INTEGER NOT NULL)",
@@ -38,7 +38,7 @@ async def test_only_incompatible_changes_are_rejected(scratch_url: str, stores: 
         "ALTER TABLE actorjobs_queues DROP COLUMN concurrency",
         "ALTER TABLE actorjobs_queues ADD COLUMN concurrency BIGINT",
     )
-    await accepted(await stores.opened(scratch_url), envelope())
+    await insert_runs(await stores.open(scratch_url), envelope())
 
     await execute(
         store,
@@ -59,7 +59,7 @@ async def test_only_incompatible_changes_are_rejected(scratch_url: str, stores: 
 
 
 async def test_a_missing_unique_index_is_rejected(scratch_url: str, stores: Stores) -> None:
-    store = await stores.opened(scratch_url)
+    store = await stores.open(scratch_url)
     table = " ON actorjobs_runs" if scratch_url.startswith("mysql") else ""
     await execute(store, f"DROP INDEX actorjobs_runs_key{table}")
     with pytest.raises(aj.errors.SchemaOutdated, match="unique index actorjobs_runs_key is missing"):
@@ -67,7 +67,7 @@ async def test_a_missing_unique_index_is_rejected(scratch_url: str, stores: Stor
 
 
 async def test_a_schema_error_is_not_reported_as_an_outage(scratch_url: str, stores: Stores) -> None:
-    store = await stores.opened(scratch_url)
+    store = await stores.open(scratch_url)
     for change in ("ALTER TABLE actorjobs_runs DROP COLUMN tags", "DROP TABLE actorjobs_runs"):
         await execute(store, change)
         with pytest.raises(aj.StoreUnavailable, match=r"does not have the schema .* `actorjobs db check`"):

@@ -20,7 +20,7 @@ from actorjobs._store.store import open_store
 from actorjobs._support.clock import SystemClock
 from tests.project.compatibility.next_release import NEXT, add_next_migration
 from tests.project.compatibility.schemas import describe_schema
-from tests.store.conformance.support import accepted, envelope
+from tests.store.conformance.support import envelope, insert_runs
 from tests.store.databases import (
     UNRELEASED_SCHEMA_ERROR,
     Stores,
@@ -101,17 +101,17 @@ async def test_upgrade_can_be_reverted(
     empty_urls: list[str], stores: Stores, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = empty_urls[0]
-    store = await stores.made(url)
+    store = await stores.create(url)
     await store.migrate()
-    await accepted(await stores.opened(url), envelope())
+    await insert_runs(await stores.open(url), envelope())
     with monkeypatch.context() as next_release:
         add_next_migration(tmp_path, next_release)
         await store.migrate()
         assert await store.schema_version() == NEXT
-        await accepted(await stores.opened(url), envelope())
+        await insert_runs(await stores.open(url), envelope())
         await store.downgrade()
     assert await store.schema_version() == HEAD
-    await accepted(await stores.opened(url), envelope())
+    await insert_runs(await stores.open(url), envelope())
     async with store.engine.connect() as connection:
         assert await connection.scalar(text("SELECT count(*) FROM actorjobs_runs")) == 3
     with pytest.raises(aj.InvalidOption, match=f"no schema before {REVISIONS[0]}"):
@@ -120,7 +120,7 @@ async def test_upgrade_can_be_reverted(
 
 async def test_unreleased_schema_is_rejected_and_left_unchanged(empty_urls: list[str], stores: Stores) -> None:
     url = empty_urls[0]
-    store = await stores.made(url)
+    store = await stores.create(url)
     async with store.engine.begin() as connection:
         await connection.run_sync(create_unreleased_schema)
         before = await connection.run_sync(lambda connection: set(describe_schema(connection)))

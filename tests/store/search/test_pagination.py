@@ -12,7 +12,7 @@ from sqlalchemy.engine import Engine
 from actorjobs._model.run import RunFilter, RunState
 from actorjobs._store.search import pagination as pages
 from actorjobs._store.store import Store
-from tests.store.conformance.support import accepted, brought_to, end, envelope, run_id, take
+from tests.store.conformance.support import create_run_in, end, envelope, insert_runs, run_id, take
 from tests.store.databases import Stores
 
 
@@ -26,7 +26,7 @@ async def store(stores: Stores, url: str, monkeypatch: pytest.MonkeyPatch) -> St
     monkeypatch.setattr(pages, "FIRST_WINDOW", 3)
     monkeypatch.setattr(pages, "MAX_WINDOW", 5)
     monkeypatch.setattr(pages, "ID_BATCH_SIZE", 2)
-    return await stores.opened(url)
+    return await stores.open(url)
 
 
 async def read_all_pages(store: Store, where: RunFilter, **options: Any) -> tuple[list[str], int]:
@@ -57,7 +57,7 @@ async def test_no_run_is_skipped_or_duplicated(
     monkeypatch.setattr(pages, "SCAN_SECONDS", timeout)
     monkeypatch.setattr(pages, "FEW", few)
     runs = [
-        await brought_to(store, state, tags=("rare",) if number == 0 else ())
+        await create_run_in(store, state, tags=("rare",) if number == 0 else ())
         for number, state in itertools.product(range(3), RunState)
     ]
     ids = sorted(run.id for run in runs)
@@ -86,7 +86,7 @@ async def test_short_page_has_cursor_to_continue(store: Store, monkeypatch: pyte
 async def test_indexed_filters_need_no_scan(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pages, "SCAN_SECONDS", 0.0)
     monkeypatch.setattr(pages, "FEW", 4)
-    parent = await brought_to(store, RunState.SUCCEEDED, idempotency_key="key", queue="other")
+    parent = await create_run_in(store, RunState.SUCCEEDED, idempotency_key="key", queue="other")
     child = envelope(parent=parent.id, queue="other")
     await store.dispatches.insert([child, *(envelope() for _ in range(20))])
     for where, expected in (
@@ -113,8 +113,8 @@ async def test_other_namespaces_do_not_appear_in_pages(stores: Stores, url: str,
 
 
 async def test_sqlite_uses_index_for_rare_states(stores: Stores, sqlite_url: str) -> None:
-    store = await stores.opened(sqlite_url)
-    await brought_to(store, RunState.SUCCEEDED)
+    store = await stores.open(sqlite_url)
+    await create_run_in(store, RunState.SUCCEEDED)
     executed: list[tuple[str, Any]] = []
 
     def record(_connection: Any, _cursor: Any, statement: str, parameters: Any, *_: Any) -> None:
@@ -142,7 +142,7 @@ async def test_sqlite_uses_index_for_rare_states(stores: Stores, sqlite_url: str
 
 async def test_few_succeeded_runs_are_found_behind_a_backlog(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pages, "SCAN_SECONDS", 0.0)
-    succeeded = await brought_to(store, RunState.SUCCEEDED)
+    succeeded = await create_run_in(store, RunState.SUCCEEDED)
     await store.dispatches.insert([envelope() for _ in range(20)])
     page = await store.runs.list(RunFilter(state=(RunState.SUCCEEDED,)), limit=2, cursor=None)
     assert ([run.id for run in page], page.cursor) == ([succeeded.id], None)
@@ -155,7 +155,7 @@ async def test_scan_skips_a_backlog_in_front_of_succeeded_runs(
     for name, value in {"SCAN_SECONDS": 0.0, "FEW": 1, "FIRST_WINDOW": 5}.items():
         monkeypatch.setattr(pages, name, value)
     await store.dispatches.insert([envelope() for _ in range(20)])
-    ids = [(await brought_to(store, RunState.SUCCEEDED)).id for _ in range(3)]
+    ids = [(await create_run_in(store, RunState.SUCCEEDED)).id for _ in range(3)]
     await store.dispatches.insert([envelope() for _ in range(20)])
     where = RunFilter(state=(RunState.SUCCEEDED,))
     # Without time, each page is a single window.
@@ -165,7 +165,7 @@ async def test_scan_skips_a_backlog_in_front_of_succeeded_runs(
 
 
 async def test_succeeded_runs_are_counted_inside_and_outside_batches(store: Store) -> None:
-    await brought_to(store, RunState.SUCCEEDED)
-    await accepted(store, envelope(batch=await store.batches.open(run_id(), "import")))
+    await create_run_in(store, RunState.SUCCEEDED)
+    await insert_runs(store, envelope(batch=await store.batches.open(run_id(), "import")))
     await end(store, (await take(store))[0])
     assert (await store.runs.count_by_state(RunFilter()))[RunState.SUCCEEDED] == 2

@@ -19,7 +19,7 @@ from actorjobs._store.store import Store
 from actorjobs.errors import StoreUnavailable
 from tests.store.backends.postgres.test_pgbouncer import pgbouncer, render_url
 from tests.store.conformance.features.uniqueness import unique
-from tests.store.conformance.support import accepted, end, take
+from tests.store.conformance.support import end, insert_runs, take
 from tests.store.databases import Stores, admin_engine, create_database, drop_database
 
 POSTGRES_LEVEL = "SELECT current_setting('transaction_isolation')"
@@ -53,7 +53,7 @@ async def application_level(store: Store) -> object:
 
 
 async def test_direct_connection_keeps_autocommit(serializable_url: str, stores: Stores) -> None:
-    store = await stores.opened(serializable_url)
+    store = await stores.open(serializable_url)
     assert await store_levels(store, POSTGRES_LEVEL) == {"read committed"}
     assert store.has_autocommit
     assert await application_level(store) == "serializable"
@@ -65,7 +65,7 @@ async def test_pgbouncer_shared_sessions_stay_unchanged(
 ) -> None:
     server = make_url(serializable_url)
     with pgbouncer(pgbouncer_command, server, tmp_path, pool_mode="transaction", default_pool_size=1) as url:
-        store = await stores.opened(render_url(url, prepared_statements=prepared))
+        store = await stores.open(render_url(url, prepared_statements=prepared))
         assert await store_levels(store, POSTGRES_LEVEL) == {"read committed"}
         assert await application_level(store) == "serializable"
         await store.close()
@@ -75,14 +75,14 @@ async def test_pgbouncer_keeps_autocommit_at_default_isolation_level(
     pgbouncer_command: list[str], postgres_url: str, stores: Stores, tmp_path: Path
 ) -> None:
     with pgbouncer(pgbouncer_command, make_url(postgres_url), tmp_path, pool_mode="transaction") as url:
-        store = await stores.opened(render_url(url))
+        store = await stores.open(render_url(url))
         assert store.has_autocommit
         await store.close()
 
 
 async def test_innodb_repeatable_read_is_overridden(mariadb_url: str, stores: Stores) -> None:
     query = "SHOW SESSION VARIABLES WHERE variable_name IN ('tx_isolation', 'transaction_isolation')"
-    assert await store_levels(await stores.opened(mariadb_url), query) == {"READ-COMMITTED"}
+    assert await store_levels(await stores.open(mariadb_url), query) == {"READ-COMMITTED"}
 
 
 async def test_a_serialization_failure_is_not_reported_as_an_outage(
@@ -90,14 +90,14 @@ async def test_a_serialization_failure_is_not_reported_as_an_outage(
 ) -> None:
     monkeypatch.setattr(pooled, "RETRIES", 2)
     with pytest.raises(StoreUnavailable, match="rolled back a transaction after a serialization failure"):
-        await store_levels(await stores.opened(postgres_url), "DO $$ BEGIN RAISE serialization_failure; END $$")
+        await store_levels(await stores.open(postgres_url), "DO $$ BEGIN RAISE serialization_failure; END $$")
 
 
 async def test_debounce_ignores_a_duplicate_that_ran_after_the_snapshot(postgres_url: str, stores: Stores) -> None:
-    store = await stores.made(postgres_url)
+    store = await stores.create(postgres_url)
     await store.open()
     rule = Unique(while_="queued", on_conflict="replace")
-    await accepted(store, unique(rule))
+    await insert_runs(store, unique(rule))
     async with admin_engine(postgres_url, isolation_level="REPEATABLE READ", poolclass=NullPool).begin() as tx:
         await tx.execute(text("SELECT count(*) FROM actorjobs_runs"))
         [claim] = await take(store)

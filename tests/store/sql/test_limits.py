@@ -18,7 +18,7 @@ from actorjobs._store.schema.columns import EPOCH, Values
 from actorjobs._store.sql.limits import PartitionSql
 from actorjobs._store.store import Store
 from actorjobs._support.clock import SystemClock
-from tests.store.conformance.support import JOB, QUEUE, accepted, envelope
+from tests.store.conformance.support import JOB, QUEUE, envelope, insert_runs
 from tests.store.databases import opening
 
 KEYS = ("5=a", "5=b", "5=c")
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.long
 async def store(any_url: str) -> AsyncGenerator[Store]:
     async with opening(any_url) as open_store:
         store = await open_store("default", SystemClock())
-        await accepted(store, *(envelope(partition_key=key) for key in KEYS * RUNS_PER_PARTITION))
+        await insert_runs(store, *(envelope(partition_key=key) for key in KEYS * RUNS_PER_PARTITION))
         yield store
 
 

@@ -16,7 +16,7 @@ from actorjobs._model.run import Envelope
 from actorjobs._store.reports import WorkerInfo
 from actorjobs._support.clock import VirtualClock
 from actorjobs.telemetry._tracing.attributes import AttributeBuilder, Attributes
-from tests.store.conformance.support import taken
+from tests.store.conformance.support import claim_new_run
 from tests.store.databases import Stores
 from tests.support.waiting import until
 from tests.telemetry.conftest import Traces
@@ -388,7 +388,7 @@ async def test_failed_dispatch(traces: Traces, sqlite_url: str) -> None:
 async def test_worker_lost_on_the_first_attempt(traces: Traces, sqlite_url: str, stores: Stores) -> None:
     async with traces.runtime(sqlite_url, mail).client():
         run = await mail.dispatch(Mail())
-    store = await stores.opened(sqlite_url)
+    store = await stores.open(sqlite_url)
     dead = WorkerInfo(id="w-dead", host="gone", boot_id="b", pid=1)
     await store.workers.register(dead)
     [result] = await store.attempts.claim_due([ClaimRequest(queue="default", jobs={"mail": 1}, limit=1)], dead.id)
@@ -417,7 +417,7 @@ async def test_worker_lost_on_a_retry(traces: Traces, sqlite_url: str, stores: S
             await asyncio.sleep(0.01)
     async with traces.runtime(sqlite_url, late).client() as client:
         await client.runs.reschedule(run.id, datetime.now(UTC))
-    store = await stores.opened(sqlite_url)
+    store = await stores.open(sqlite_url)
     dead = WorkerInfo(id="w-dead", host="gone", boot_id="b", pid=1)
     await store.workers.register(dead)
     request = ClaimRequest(queue="default", jobs={"late": 1}, limit=1)
@@ -438,7 +438,7 @@ async def test_worker_lost_on_a_retry(traces: Traces, sqlite_url: str, stores: S
 async def test_lost_attempt_of_an_untraced_run_records_its_own_trace(traces: Traces, sqlite_url: str) -> None:
     clock = VirtualClock()
     async with traces.runtime(sqlite_url, mail, clock=clock).client() as client:
-        claim = await taken(client.store, "gone")
+        claim = await claim_new_run(client.store, "gone")
     async with traces.runtime(sqlite_url, mail, clock=clock) as runtime:
         await clock.settle()
         [lost] = await runtime.runs.attempts(claim.run_id)

@@ -14,7 +14,7 @@ from actorjobs._worker.maintenance import retention
 from actorjobs._worker.maintenance.statistics import BacklogRecorder
 from actorjobs._worker.maintenance.task import Maintenance
 from actorjobs._worker.recovery.lease import Lease
-from tests.store.conformance.support import accepted, cancel_run, envelope
+from tests.store.conformance.support import cancel_run, envelope, insert_runs
 from tests.support.services import core_on
 
 KEEP: dict[RunState, float | None] = dict.fromkeys(TERMINAL, 60.0)
@@ -32,7 +32,7 @@ async def test_only_the_oldest_active_worker_deletes_old_runs(tmp_path: Path, mo
         await leases[-1].acquire(store)
         await clock.advance(1)
         await leases[-1].renew(store)
-    for run_id in await accepted(store, *(envelope() for _ in range(5))):
+    for run_id in await insert_runs(store, *(envelope() for _ in range(5))):
         await cancel_run(store, run_id)
     await clock.advance(61)
 
@@ -70,7 +70,7 @@ async def test_one_worker_records_the_backlog_once_a_minute(tmp_path: Path) -> N
         await clock.advance(1)
         await lease.renew(store)
     for minute in range(3):
-        await accepted(store, envelope(), envelope(delay=3600))
+        await insert_runs(store, envelope(), envelope(delay=3600))
         await follower.catch_up(lambda: None)
         assert len(await store.statistics.waiting(start)) == 2 * minute
         pause = await recorder.write()

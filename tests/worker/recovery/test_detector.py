@@ -16,7 +16,7 @@ from actorjobs._store.store import Store
 from actorjobs._worker.recovery.detector import FailureDetector, has_silent_workers
 from actorjobs._worker.recovery.lease import Lease
 from actorjobs._worker.recovery.lock_file import LockFile, new_worker
-from tests.store.conformance.support import taken, worker
+from tests.store.conformance.support import claim_new_run, worker
 
 
 @pytest.fixture
@@ -81,8 +81,8 @@ async def test_follower_checks_each_stale_lock_file_once(
 
 async def test_burst_worker_waits_only_for_silent_workers_with_its_runs(lease: Lease, store: Store) -> None:
     await store.workers.register(worker("peer"))
-    queue = (await taken(store, "peer")).queue
-    await taken(store, str(lease.owner))  # Its lock file proves this worker alive.
+    queue = (await claim_new_run(store, "peer")).queue
+    await claim_new_run(store, str(lease.owner))  # Its lock file proves this worker alive.
     seen = await store.workers.list()
     assert await has_silent_workers(store, seen, [queue])
     assert not await has_silent_workers(store, seen, ["another queue"])

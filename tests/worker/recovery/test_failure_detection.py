@@ -23,7 +23,7 @@ from actorjobs._worker.recovery import lock_file
 from actorjobs._worker.recovery.detector import FailureDetector
 from actorjobs._worker.recovery.lease import Lease
 from tests.conftest import MakeRuntime
-from tests.store.conformance.support import taken
+from tests.store.conformance.support import claim_new_run
 from tests.support.services import core_on
 
 TICK_SECONDS = 0.25
@@ -86,7 +86,7 @@ class Fleet:
         for _ in range(3):
             self.workers.append(worker := SimulatedWorker(self.store))
             await worker.lease.acquire(self.store)
-            self.runs.append((await taken(self.store, str(worker.lease.owner))).run_id)
+            self.runs.append((await claim_new_run(self.store, str(worker.lease.owner))).run_id)
             await self.pass_time(1.5)  # Stagger the heartbeats.
 
     async def pass_time(self, seconds: float) -> None:
@@ -145,7 +145,7 @@ async def test_worker_is_judged_by_its_own_lease(fleet: Fleet, seconds: float) -
     worker = SimulatedWorker(fleet.store, seconds)
     await worker.lease.acquire(fleet.store)
     fleet.workers.append(worker)
-    fleet.runs.append((await taken(fleet.store, str(worker.lease.owner))).run_id)
+    fleet.runs.append((await claim_new_run(fleet.store, str(worker.lease.owner))).run_id)
     await fleet.pass_time(20)
     worker.is_awake = False
     await fleet.pass_time(worker.lease.timing.abandon_after - worker.lease.age)

@@ -13,7 +13,7 @@ from sqlalchemy import text
 
 import actorjobs as aj
 from tests.conftest import MakeRuntime
-from tests.store.conformance.support import end, taken
+from tests.store.conformance.support import claim_new_run, end
 from tests.support.fleet import Fleet, Host
 from tests.support.waiting import TIMEOUT_SECONDS, becomes
 
@@ -172,7 +172,7 @@ async def test_handler_is_canceled_when_its_claim_is_gone(fleet: Fleet, monkeypa
 
 async def test_idle_worker_releases_an_orphaned_claim(fleet: Fleet) -> None:
     holder = await fleet.start()
-    claim = await taken(fleet.client.store, str(holder.lease.owner))
+    claim = await claim_new_run(fleet.client.store, str(holder.lease.owner))
     for _ in range(2):
         await fleet.clock.advance(11)
     assert (await fleet.client.runs.get(claim.run_id)).state == "queued"

@@ -32,7 +32,7 @@ from actorjobs._worker.recovery.heartbeat import Heartbeat, OpenStore
 from actorjobs._worker.recovery.lease import Lease
 from actorjobs._worker.recovery.lock_file import LockFile, boot_id, host_name, lock_directory, read_lock
 from tests.conftest import MakeRuntime
-from tests.store.conformance.support import taken
+from tests.store.conformance.support import claim_new_run
 from tests.support.services import core_on
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
@@ -198,7 +198,7 @@ async def test_follower_detects_a_dead_worker_on_its_host(store: Store) -> None:
         await store.workers.register(
             WorkerInfo(id=name, host=host_name(), boot_id=boot_id(), pid=1, lock_path=lock_path),
         )
-    run_id = (await taken(store, "tests-owner-6")).run_id
+    run_id = (await claim_new_run(store, "tests-owner-6")).run_id
     alive = LockFile("tests-owner-7")
     try:
         assert not await rescue(core_on(store), detector)
@@ -221,7 +221,7 @@ async def test_counting_lost_attempts_can_be_disabled(
 ) -> None:
     monkeypatch.setenv("ACTORJOBS_COUNT_LOST_ATTEMPTS", setting)
     await store.workers.register(WorkerInfo(id="gone", host="other", boot_id="other", pid=1, lock_path=""))
-    run_id = (await taken(store, "gone")).run_id
+    run_id = (await claim_new_run(store, "gone")).run_id
     await store.workers.declare_dead(await store.workers.list())
     runtime = aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db")
     async with runtime.client():

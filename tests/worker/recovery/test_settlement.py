@@ -30,7 +30,7 @@ from actorjobs._worker.maintenance.rescue import (
 from actorjobs._worker.maintenance.task import Maintenance
 from actorjobs._worker.recovery.detector import FailureDetector
 from actorjobs._worker.recovery.lease import Lease
-from tests.store.conformance.support import ending, taken, worker
+from tests.store.conformance.support import build_settlement, claim_new_run, worker
 from tests.store.databases import opening
 from tests.support.services import core_on
 from tests.support.waiting import TIMEOUT_SECONDS, until
@@ -53,7 +53,7 @@ class Settler(Subscriber):
         self.reported.append((settlement.claim.run_id, state))
 
     def succeed(self, claim: Claim) -> asyncio.Future[aj.RunState | None]:
-        return self.writer.settlements.put(ending(claim, result="1"))
+        return self.writer.settlements.put(build_settlement(claim, result="1"))
 
     async def rescue(self) -> bool:
         return await rescue(self.services, self.detector)
@@ -76,7 +76,7 @@ async def fail_updates(store: Store, condition: str, error: str = DATA_ERROR) ->
 
 
 async def test_rejected_result_is_dropped_without_affecting_its_group(settler: Settler, store: Store) -> None:
-    claims = [await taken(store), await taken(store, queue="bad")]
+    claims = [await claim_new_run(store), await claim_new_run(store, queue="bad")]
     await fail_updates(store, "NEW.result IS NOT NULL")
     assert await asyncio.gather(*map(settler.succeed, claims)) == ["succeeded"] * 2
     good, bad = [await store.runs.get(claim.run_id) for claim in claims]
@@ -85,7 +85,7 @@ async def test_rejected_result_is_dropped_without_affecting_its_group(settler: S
 
 
 async def test_only_its_owner_quarantines_a_run_that_cannot_be_settled(settler: Settler, store: Store) -> None:
-    claim = await taken(store, queue="bad")
+    claim = await claim_new_run(store, queue="bad")
     await fail_updates(store, "NEW.state = 'succeeded'")
     assert await store.attempts.quarantine(replace(claim, owner="other").fence, "corrupt") is None
     assert await settler.succeed(claim) == (await store.runs.get(claim.run_id)).state == "dead_lettered"
@@ -95,7 +95,7 @@ async def test_failing_settlement_is_reported_until_a_retry_succeeds(
     settler: Settler, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(group_commit, "RETRY_DELAY", 3600)
-    claims = [await taken(store, queue="bad"), await taken(store)]
+    claims = [await claim_new_run(store, queue="bad"), await claim_new_run(store)]
     await fail_updates(store, "TRUE", OTHER_ERROR)
     bad, good = map(settler.succeed, claims)
     await settler.writer.drain(retries=False)
@@ -115,7 +115,7 @@ async def test_group_is_not_split_during_an_outage_and_fails_at_shutdown(
         raise aj.StoreUnavailable("The connection was refused.")
 
     sizes: set[int] = set()
-    claims = [await taken(store), await taken(store)]
+    claims = [await claim_new_run(store), await claim_new_run(store)]
     monkeypatch.setattr(store.attempts, "settle", refuse)
     monkeypatch.setattr(store, "now", refuse)
     monkeypatch.setattr(group_commit, "RETRY_DELAY", 0.001)
@@ -127,7 +127,7 @@ async def test_group_is_not_split_during_an_outage_and_fails_at_shutdown(
 
 
 async def test_rescue_continues_only_after_a_full_batch(settler: Settler, store: Store, clock: aj.VirtualClock) -> None:
-    claims = [await taken(store, "gone") for _ in range(3)]
+    claims = [await claim_new_run(store, "gone") for _ in range(3)]
     assert [await settler.rescue() for _ in range(2)] == [True, False]
     assert settler.reported == [(claim.run_id, "retrying") for claim in claims]
     await clock.advance(10)
@@ -137,14 +137,14 @@ async def test_rescue_continues_only_after_a_full_batch(settler: Settler, store:
 
 
 async def test_rescue_quarantines_only_the_corrupt_run(settler: Settler, store: Store) -> None:
-    claims = [await taken(store, "gone"), await taken(store, "gone", queue="bad")]
+    claims = [await claim_new_run(store, "gone"), await claim_new_run(store, "gone", queue="bad")]
     await fail_updates(store, "NEW.state = 'retrying'")
     await settler.rescue()
     assert [(await store.runs.get(claim.run_id)).state for claim in claims] == ["retrying", "dead_lettered"]
 
 
 async def test_running_run_without_an_owner_is_rescued(settler: Settler, store: Store) -> None:
-    claim = await taken(store)
+    claim = await claim_new_run(store)
     await execute(store, "UPDATE actorjobs_runs SET claimed_by = NULL")
     for _ in range(2):
         await settler.rescue()
@@ -182,7 +182,9 @@ async def test_slow_scans_delay_only_the_search_for_orphans(
     monkeypatch.setattr(type(store.queues), "has_slow_scans", True)
     reconciler = Reconciler(settler.services, lease)
     await reconciler.reconcile(dict, pytest.fail)
-    orphan, own, lost = [(await taken(store, str(owner))).run_id for owner in (lease.owner, lease.owner, "other")]
+    orphan, own, lost = [
+        (await claim_new_run(store, str(owner))).run_id for owner in (lease.owner, lease.owner, "other")
+    ]
     canceled: list[str] = []
     await reconciler.reconcile(lambda: {own: 1, lost: 1}, canceled.append)
     assert canceled == [lost]
@@ -195,7 +197,7 @@ async def test_slow_scans_delay_only_the_search_for_orphans(
 async def test_draining_worker_keeps_its_orphaned_claims(
     settler: Settler, lease: Lease, store: Store, clock: aj.VirtualClock
 ) -> None:
-    claim = await taken(store, str(lease.owner))
+    claim = await claim_new_run(store, str(lease.owner))
     lease.drain()
     await release_orphans(settler, lease, clock)
     assert (await store.runs.get(claim.run_id)).state == "running"
@@ -223,7 +225,7 @@ class TestLockedRun:
             yield await open_store("default", clock)
 
     async def test_is_settled_after_the_rest_of_its_group(self, settler: Settler, store: Store) -> None:
-        locked, free = await taken(store), await taken(store)
+        locked, free = await claim_new_run(store), await claim_new_run(store)
         async with locking(store, locked):
             delayed = settler.succeed(locked)
             await settler.succeed(free)
@@ -232,23 +234,23 @@ class TestLockedRun:
         assert settler.reported == [(free.run_id, "succeeded"), (locked.run_id, "succeeded")]
 
     async def test_is_skipped_when_its_result_was_rejected(self, settler: Settler, store: Store) -> None:
-        claim = await taken(store)
+        claim = await claim_new_run(store)
         async with locking(store, claim):
-            assert isinstance(await settler.writer._settle_without_content(ending(claim)), RowLocked)
+            assert isinstance(await settler.writer._settle_without_content(build_settlement(claim)), RowLocked)
 
     async def test_is_settled_together_with_its_hooks_or_not_at_all(
         self, store: Store, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        claim = await taken(store)
+        claim = await claim_new_run(store)
         monkeypatch.setattr(store.attempts, "_hooks", [FailingHook()])
         async with locking(store, claim):
-            await store.attempts.settle([ending(claim)], skip_locked=True)
+            await store.attempts.settle([build_settlement(claim)], skip_locked=True)
         with pytest.raises(LookupError):
-            await store.attempts.settle([ending(claim)], skip_locked=True)
+            await store.attempts.settle([build_settlement(claim)], skip_locked=True)
         assert (await store.runs.get(claim.run_id)).state == "running"
 
     async def test_is_left_for_the_next_rescue(self, settler: Settler, store: Store) -> None:
-        locked, free = await taken(store, "gone"), await taken(store, "gone")
+        locked, free = await claim_new_run(store, "gone"), await claim_new_run(store, "gone")
         async with locking(store, locked):
             async with locking(store, free):
                 assert not await settler.rescue()
@@ -259,7 +261,7 @@ class TestLockedRun:
     async def test_does_not_delay_the_release_of_other_orphans(
         self, settler: Settler, lease: Lease, store: Store, clock: aj.VirtualClock
     ) -> None:
-        claims = [await taken(store, str(lease.owner)) for _ in range(2)]
+        claims = [await claim_new_run(store, str(lease.owner)) for _ in range(2)]
         async with locking(store, claims[0]):
             await release_orphans(settler, lease, clock)
         assert [(await store.runs.get(claim.run_id)).state for claim in claims] == ["running", "queued"]
@@ -268,7 +270,7 @@ class TestLockedRun:
 async def test_checkpoint_of_a_locked_run_is_not_mistaken_for_a_stale_one(any_url: str, clock: aj.VirtualClock) -> None:
     async with opening(any_url) as open_store:
         store = await open_store("default", clock)
-        claims = [await taken(store), await taken(store)]
+        claims = [await claim_new_run(store), await claim_new_run(store)]
         async with locking(store, claims[0]):
             locked, saved = await store.attempts.save_progress_updates(
                 [(claim.fence, "checkpoint", "{}") for claim in claims]

@@ -33,12 +33,12 @@ from tests.store.conformance.support import (
     EVERYTHING,
     JOB,
     QUEUE,
-    accepted,
-    brought_to,
+    build_settlement,
     cancel_run,
-    ending,
+    create_run_in,
     envelope,
     expire,
+    insert_runs,
     take,
 )
 from tests.store.databases import (
@@ -55,7 +55,7 @@ from tests.support.waiting import answered, polling
 
 @pytest.fixture
 async def store(stores: Stores, mariadb_url: str) -> Store:
-    return await stores.opened(mariadb_url)
+    return await stores.open(mariadb_url)
 
 
 @pytest.fixture
@@ -99,7 +99,7 @@ async def empty_url(mariadb_server: str) -> AsyncGenerator[str]:
 @pytest.mark.quick_everywhere
 async def test_interrupted_migration_is_completed_by_next_one(stores: Stores, empty_url: str) -> None:
     """DDL commits immediately, so a crash can leave a partial schema without a version."""
-    store = await stores.made(empty_url)
+    store = await stores.create(empty_url)
     await store.migrate()
     async with store.engine.begin() as connection:
         for undo in (
@@ -119,7 +119,7 @@ async def test_interrupted_migration_is_completed_by_next_one(stores: Stores, em
 
 @pytest.mark.quick_everywhere
 async def test_concurrent_migrations_apply_once(stores: Stores, empty_url: str) -> None:
-    open_stores = [await stores.made(empty_url) for _ in range(4)]
+    open_stores = [await stores.create(empty_url) for _ in range(4)]
     await asyncio.gather(*(store.migrate() for store in open_stores))
     async with open_stores[0].engine.connect() as connection:
         versions = await connection.execute(text(f"SELECT version_num FROM {VERSION_TABLE}"))
@@ -175,7 +175,7 @@ async def test_names_are_compared_byte_by_byte(store: Store) -> None:
     await store.queues.set("a ", is_paused=True)
     assert {queue.name for queue in await store.queues.list() if queue.is_paused} == {"a "}
     assert {queue.name for queue in await store.queues.list()} == set(SIMILAR_STRINGS)
-    ids = await accepted(store, *(envelope(queue=name) for name in SIMILAR_STRINGS))
+    ids = await insert_runs(store, *(envelope(queue=name) for name in SIMILAR_STRINGS))
     for name, run_id in zip(SIMILAR_STRINGS, ids, strict=True):
         [result] = await store.attempts.claim_due(
             [ClaimRequest(queue=name, jobs={JOB: 1, JOB.upper(): 1}, limit=10)], "worker-1"
@@ -193,10 +193,10 @@ async def test_special_characters_round_trip(store: Store) -> None:
         tenant=SPECIAL_CHARACTERS,
         tags=(SPECIAL_CHARACTERS,),
     )
-    await accepted(store, sent)
+    await insert_runs(store, sent)
     [claim] = await take(store)
     assert claim.tenant == SPECIAL_CHARACTERS
-    await store.attempts.settle([ending(claim)])
+    await store.attempts.settle([build_settlement(claim)])
     run = await store.runs.get(sent.id)
     assert (run.payload, run.meta, run.tenant) == (
         {"text": SPECIAL_CHARACTERS},
@@ -204,7 +204,7 @@ async def test_special_characters_round_trip(store: Store) -> None:
         SPECIAL_CHARACTERS,
     )
     assert run.tags == (SPECIAL_CHARACTERS,)
-    other = await brought_to(store, RunState.QUEUED)
+    other = await create_run_in(store, RunState.QUEUED)
     assert (await cancel_run(store, other.id, SPECIAL_CHARACTERS)).reason == SPECIAL_CHARACTERS
 
 
@@ -213,9 +213,11 @@ async def test_results_of_large_group_are_not_truncated(store: Store) -> None:
     size = 250_000
     count = 80
     encoded = [f'"{chr(0x1F600 + n)}{"x" * size}"' for n in range(count)]
-    ids = await accepted(store, *(envelope(payload={"n": n, "filling": "y" * size}) for n in range(count)))
+    ids = await insert_runs(store, *(envelope(payload={"n": n, "filling": "y" * size}) for n in range(count)))
     claims = {claim.run_id: claim for claim in await take(store, limit=count)}
-    states = await store.attempts.settle([ending(claims[i], result=t) for i, t in zip(ids, encoded, strict=True)])
+    states = await store.attempts.settle(
+        [build_settlement(claims[i], result=t) for i, t in zip(ids, encoded, strict=True)]
+    )
     assert list(states) == [RunState.SUCCEEDED] * count
     for n in (0, count // 2, count - 1):
         run = await store.runs.get(ids[n])
@@ -224,7 +226,7 @@ async def test_results_of_large_group_are_not_truncated(store: Store) -> None:
 
 
 async def test_overlong_value_is_not_silently_truncated(store: Store) -> None:
-    [run_id] = await accepted(store, envelope())
+    [run_id] = await insert_runs(store, envelope())
     async with store.engine.connect() as connection:
         with pytest.raises(DataError):
             await connection.execute(
@@ -269,7 +271,7 @@ async def test_transaction_with_old_snapshot_finds_key_holder(store: Store, mari
     async with AsyncSession(engine) as session:
         await session.execute(text("SELECT count(*) FROM actorjobs_runs"))
         sent = envelope(idempotency_key="k")
-        await accepted(store, sent)
+        await insert_runs(store, sent)
         [again] = await store.dispatches.insert_all([envelope(idempotency_key="k")], session)
         await session.commit()
     await engine.dispose()
@@ -309,7 +311,7 @@ async def test_callers_session_settings_are_unchanged(store: Store) -> None:
 
 async def test_group_with_conflicts_inserts_all_other_runs(store: Store) -> None:
     earlier = [envelope(idempotency_key=f"k{number}") for number in (3, 11, 17)]
-    await accepted(store, *earlier)
+    await insert_runs(store, *earlier)
     group = [envelope(idempotency_key=f"k{number}") for number in range(20)]
     group.append(group[5])
     results = await store.dispatches.insert(group)
@@ -319,7 +321,7 @@ async def test_group_with_conflicts_inserts_all_other_runs(store: Store) -> None
 
 
 async def test_claim_from_several_queues_skips_locked_runs(store: Store, admin: AsyncEngine) -> None:
-    run_ids = await accepted(store, *(envelope(queue=queue) for queue in "abc" * 3))
+    run_ids = await insert_runs(store, *(envelope(queue=queue) for queue in "abc" * 3))
     requests = [ClaimRequest(queue=queue, jobs={JOB: 1}, limit=1) for queue in "abc"]
     async with admin.connect() as connection:
         results = await connection.run_sync(MysqlDialect(SystemClock()).claim_due, "default", requests, "first")
@@ -329,8 +331,8 @@ async def test_claim_from_several_queues_skips_locked_runs(store: Store, admin: 
 
 
 async def test_uncommitted_claim_hides_no_runs_from_newer_workers(store: Store, admin: AsyncEngine) -> None:
-    new = await accepted(store, *(envelope(version=2) for _ in range(50)))
-    [supported] = await accepted(store, envelope())
+    new = await insert_runs(store, *(envelope(version=2) for _ in range(50)))
+    [supported] = await insert_runs(store, envelope())
     older, newer = (ClaimRequest(queue=QUEUE, jobs={JOB: version}, limit=100) for version in (1, 2))
     async with admin.connect() as connection:
         dialect = MysqlDialect(SystemClock())
@@ -351,7 +353,7 @@ async def test_duplicate_does_not_deadlock_with_settlement(
     store: Store, admin: AsyncEngine, rule: Unique, isolation: str | None
 ) -> None:
     """A settlement locks a run's row and then changes its key, while a duplicate arrives in between."""
-    [run_id] = await accepted(store, unique(rule))
+    [run_id] = await insert_runs(store, unique(rule))
     await take(store)
     errors: list[BaseException] = []
     for engine in (store._database._engine, admin.sync_engine):  # The store would retry after a deadlock.
@@ -380,11 +382,11 @@ async def test_duplicate_does_not_deadlock_with_settlement(
 async def test_transaction_with_old_snapshot_takes_freed_key(
     store: Store, admin: AsyncEngine, has_snapshot_isolation: bool
 ) -> None:
-    await accepted(store, unique())
+    await insert_runs(store, unique())
     async with admin.execution_options(isolation_level="REPEATABLE READ").begin() as tx:
         await tx.execute(text(f"SET @unused = 0 /*M!101108 , innodb_snapshot_isolation = {has_snapshot_isolation} */"))
         await tx.execute(text("SELECT count(*) FROM actorjobs_runs"))
-        await store.attempts.settle([ending(claim) for claim in await take(store)])
+        await store.attempts.settle([build_settlement(claim) for claim in await take(store)])
         [result] = await store.dispatches.insert_all([unique()], tx)
     assert not result.existing
 
@@ -392,14 +394,14 @@ async def test_transaction_with_old_snapshot_takes_freed_key(
 @pytest.mark.quick_everywhere
 async def test_deadlock_is_retried(store: Store, admin: AsyncEngine) -> None:
     """Another transaction locks the rows in reverse order. It is larger, so the store's is rolled back."""
-    ids = sorted(await accepted(store, *(envelope() for _ in range(2))))
-    await accepted(store, *(envelope(queue="other") for _ in range(50)))
+    ids = sorted(await insert_runs(store, *(envelope() for _ in range(2))))
+    await insert_runs(store, *(envelope(queue="other") for _ in range(50)))
     claims = await take(store)
     lock = text("SELECT 1 FROM actorjobs_runs WHERE id = :id FOR UPDATE")
     async with admin.begin() as connection:
         await connection.execute(text("UPDATE actorjobs_runs SET priority = 3 WHERE queue = 'other'"))
         await connection.execute(lock, {"id": to_bytes(ids[1])})
-        settling = asyncio.create_task(store.attempts.settle([ending(claim) for claim in claims]))
+        settling = asyncio.create_task(store.attempts.settle([build_settlement(claim) for claim in claims]))
         await asyncio.sleep(0.3)
         assert not settling.done()
         await connection.execute(lock, {"id": to_bytes(ids[0])})
@@ -411,15 +413,15 @@ async def test_deadlock_is_retried(store: Store, admin: AsyncEngine) -> None:
 
 async def test_store_reconnects_after_server_outage(stores: Stores, mariadb_url: str) -> None:
     async with Proxy(mariadb_url) as proxy:
-        store = await stores.opened(proxy.url)
-        await accepted(store, envelope())
+        store = await stores.open(proxy.url)
+        await insert_runs(store, envelope())
         proxy.refuse()
         proxy.reset()
         for _ in range(3):
             with pytest.raises(StoreUnavailable):
                 await store.dispatches.insert([envelope()])
         proxy.heal()
-        await answered(lambda: accepted(store, envelope()))
+        await answered(lambda: insert_runs(store, envelope()))
         assert len(await take(store)) >= 2
         await store.close()
 
@@ -463,7 +465,7 @@ async def test_hot_statements_use_indexes(filled: AsyncEngine) -> None:
     def settle(connection: Connection) -> object:
         claims = dialect.claim_due(connection, "default", [regular], "w")[0].claims
         before = _rows_read(connection)
-        states = dialect.settle(connection, [ending(claim) for claim in claims])
+        states = dialect.settle(connection, [build_settlement(claim) for claim in claims])
         assert states == [RunState.SUCCEEDED] * 20
         return _rows_read(connection) - before
 
@@ -501,7 +503,7 @@ async def test_other_queries_complete_on_large_table(store: Store, filled: Async
 
 
 async def test_server_can_be_inspected_during_a_statement_with_a_binary_id(stores: Stores, mariadb_url: str) -> None:
-    store = await stores.opened(mariadb_url)
+    store = await stores.open(mariadb_url)
     lock = {"name": uuid.uuid4().hex, "id": b"\xa2\xc4" * 8}
     async with store.engine.connect() as holder, store.engine.connect() as waiter:
         await holder.execute(text("SELECT GET_LOCK(:name, 0)"), lock)

@@ -105,7 +105,7 @@ async def test_full_pool_is_not_reported_as_listen_failure(
     server = make_url(postgres_url)
     settings = {"pool_mode": "transaction", "default_pool_size": 1, "query_wait_timeout": 0.2}
     with pgbouncer(pgbouncer_command, server, tmp_path, **settings) as url:
-        store = await stores.made(render_url(url, listen=f"{server.host}:{server.port}"))
+        store = await stores.create(render_url(url, listen=f"{server.host}:{server.port}"))
         other = await asyncpg.connect(render_url(url))
         while not other.is_in_transaction():
             try:

@@ -14,9 +14,9 @@ from actorjobs._jobs.options.limits import Rule
 from actorjobs._store.schema.tables import limit_keys, runs
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
-from tests.store.conformance.features.limits import OTHER, accepted, claim_runs, set_limits
+from tests.store.conformance.features.limits import OTHER, claim_runs, insert_runs, set_limits
 from tests.store.conformance.support import OWNER, envelope
-from tests.store.conformance.support import accepted as accepted_without_partition
+from tests.store.conformance.support import insert_runs as insert_unpartitioned_runs
 from tests.store.databases import opening
 
 LIMIT = aj.Concurrency(3, key="api")
@@ -27,7 +27,7 @@ async def store(postgres_url: str, request: pytest.FixtureRequest) -> AsyncGener
     """Yield a store that has claimed one of five runs, and has therefore seen the partition."""
     async with opening(f"{postgres_url}?prepared_statements={request.param}") as open_store:
         store = await set_limits(await open_store("default", VirtualClock()), LIMIT)
-        await accepted(store, *(envelope(tenant="acme") for _ in range(5)))
+        await insert_runs(store, *(envelope(tenant="acme") for _ in range(5)))
         await claim_runs(store, 1)
         yield store
 
@@ -60,7 +60,7 @@ async def test_key_that_stays_locked_is_skipped(store: Store) -> None:
     assert len(await claim_runs(store)) == 2
 
 
-@pytest.mark.parametrize("accept", [accepted, accepted_without_partition])
+@pytest.mark.parametrize("accept", [insert_runs, insert_unpartitioned_runs])
 async def test_run_with_higher_priority_goes_first(store: Store, accept: Any) -> None:
     urgent = await accept(store, envelope(priority=9))
     assert [claim.run_id for claim in await claim_runs(store, 1)] == urgent
@@ -69,7 +69,7 @@ async def test_run_with_higher_priority_goes_first(store: Store, accept: Any) ->
 async def test_exhausted_limit_does_not_hide_other_partitions(store: Store) -> None:
     assert len(await claim_runs(store)) == 2
     assert await claim_runs(store) == []
-    unlimited = await accepted(store, envelope(job=OTHER, priority=0))
+    unlimited = await insert_runs(store, envelope(job=OTHER, priority=0))
     assert [claim.run_id for claim in await claim_runs(store)] == unlimited
 
 
@@ -90,7 +90,7 @@ async def test_override_applies_to_next_claim(store: Store, key: str, rule: Rule
 
 async def test_run_of_job_with_other_limits_is_reassigned(store: Store) -> None:
     partition_key = store.limits.partitions.assign(envelope()).partition_key
-    [moved] = await accepted_without_partition(store, envelope(job=OTHER, partition_key=partition_key))
+    [moved] = await insert_unpartitioned_runs(store, envelope(job=OTHER, partition_key=partition_key))
     await override(store, "api", Rule(concurrency=10))
     assert len([*await claim_runs(store), *await claim_runs(store)]) == 5
     assert (await store.runs.get(moved)).limits == ()

@@ -16,7 +16,7 @@ from actorjobs._store.sql.dialect import KeyRange
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from tests.store.conformance.claim import ids
-from tests.store.conformance.support import JOB, OWNER, QUEUE, accepted, envelope, later, take
+from tests.store.conformance.support import JOB, OWNER, QUEUE, envelope, insert_runs, later, take
 from tests.store.support import execute, fetch, read_row, write_row
 
 HOUR = 3600
@@ -39,9 +39,9 @@ def dialect(clock: VirtualClock) -> SqliteDialect:
 async def test_only_a_lone_run_saves_the_next_claim(
     store: Store, due_runs: int, limit: int, has_poison_candidate: bool, next_due: float
 ) -> None:
-    await accepted(store, envelope(delay=60), *(envelope() for _ in range(due_runs)))
+    await insert_runs(store, envelope(delay=60), *(envelope() for _ in range(due_runs)))
     if has_poison_candidate:
-        [candidate] = await accepted(store, envelope())
+        [candidate] = await insert_runs(store, envelope())
         await write_row(store, candidate, lost_attempts=POISON_CANDIDATE_THRESHOLD)
     request = ClaimRequest(queue=QUEUE, jobs={JOB: 1}, limit=limit, include_next_due=False)
     [result] = await store.attempts.claim_due([request], OWNER)
@@ -54,12 +54,12 @@ async def test_claims_after_a_slow_scan_skip_only_what_was_scanned(
     monkeypatch.setattr(scan_cursor, "SLOW_SECONDS", -1)
     monkeypatch.setattr(scan_cursor, "FULL_SCAN_INTERVAL", math.inf)
     start = clock.now()
-    first, second = await accepted(store, envelope(delay=HOUR), envelope(delay=2 * HOUR))
-    [other_queue] = await accepted(store, envelope(queue="other"))
+    first, second = await insert_runs(store, envelope(delay=HOUR), envelope(delay=2 * HOUR))
+    [other_queue] = await insert_runs(store, envelope(queue="other"))
     await clock.advance(4 * HOUR)
 
     async def commit_late(hours: float) -> None:
-        [late] = await accepted(store, envelope())
+        [late] = await insert_runs(store, envelope())
         await write_row(store, late, available_at=later(start, hours * HOUR))
 
     assert ids(await take(store, limit=1)) == [first]
@@ -71,10 +71,10 @@ async def test_claims_after_a_slow_scan_skip_only_what_was_scanned(
 
 
 async def test_corrupt_run_is_quarantined_and_the_other_runs_are_claimed(store: Store, foreign: Store) -> None:
-    corrupt, intact, *untouched = await accepted(
+    corrupt, intact, *untouched = await insert_runs(
         store, envelope(), envelope(), envelope(delay=60), envelope(queue="other")
     )
-    untouched += await accepted(foreign, envelope())
+    untouched += await insert_runs(foreign, envelope())
     for run_id in (corrupt, *untouched):
         await write_row(store, run_id, failures="many")
     [claim] = await take(store)
@@ -86,7 +86,7 @@ async def test_corrupt_run_is_quarantined_and_the_other_runs_are_claimed(store: 
 
 
 async def test_run_whose_claim_violates_a_constraint_is_quarantined(store: Store) -> None:
-    rejected, intact = await accepted(store, envelope(priority=9), envelope())
+    rejected, intact = await insert_runs(store, envelope(priority=9), envelope())
     trigger = """CREATE TRIGGER reject BEFORE UPDATE ON actorjobs_runs
     WHEN new.state = 'running' AND new.priority = 9 BEGIN SELECT RAISE(ABORT, 'rejected'); END"""
     await execute(store, text(trigger))
@@ -98,7 +98,7 @@ async def test_claim_error_that_no_run_has_caused_is_raised(store: Store, monkey
     def fail(*_: object) -> None:
         raise RuntimeError("The claim failed.")
 
-    [intact] = await accepted(store, envelope())
+    [intact] = await insert_runs(store, envelope())
     monkeypatch.setattr(SqliteDialect, "claim_due", fail)
     with pytest.raises(RuntimeError, match="The claim failed"):
         await take(store)
@@ -108,9 +108,9 @@ async def test_claim_error_that_no_run_has_caused_is_raised(store: Store, monkey
 async def test_keys_are_found_within_one_namespace_tenant_and_job(
     store: Store, foreign: Store, dialect: SqliteDialect
 ) -> None:
-    _, b, c, _, e = await accepted(store, *(envelope(tenant="acme", idempotency_key=key) for key in "abcde"))
-    await accepted(store, envelope(idempotency_key="b"), envelope(tenant="acme", job="other", idempotency_key="b"))
-    await accepted(foreign, envelope(tenant="acme", idempotency_key="b"))
+    _, b, c, _, e = await insert_runs(store, *(envelope(tenant="acme", idempotency_key=key) for key in "abcde"))
+    await insert_runs(store, envelope(idempotency_key="b"), envelope(tenant="acme", job="other", idempotency_key="b"))
+    await insert_runs(foreign, envelope(tenant="acme", idempotency_key="b"))
     ranges = [KeyRange("acme", JOB, "b", "c"), KeyRange("acme", JOB, "e", "e")]
     found = await store._database.read(
         lambda connection: dialect.find_by_key(connection, "default", "idempotency_key", ranges, latest=False)

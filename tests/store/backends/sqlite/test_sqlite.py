@@ -35,7 +35,7 @@ from actorjobs._store.schema.tables import VERSION_TABLE, metadata
 from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import InvalidOption, SchemaOutdated, StoreUnavailable
-from tests.store.conformance.support import EVERYTHING, accepted, brought_to, envelope, take
+from tests.store.conformance.support import EVERYTHING, create_run_in, envelope, insert_runs, take
 from tests.store.databases import SECRET, Stores
 from tests.support import ROOT
 from tests.support.waiting import TIMEOUT_SECONDS, until
@@ -43,7 +43,7 @@ from tests.support.waiting import TIMEOUT_SECONDS, until
 
 @pytest.fixture
 async def store(stores: Stores, sqlite_url: str) -> Store:
-    return await stores.opened(sqlite_url)
+    return await stores.open(sqlite_url)
 
 
 def database_path(url: str) -> Path:
@@ -71,7 +71,7 @@ async def test_new_file_is_private_and_existing_file_keeps_its_mode(
     try:
         if mode is not None:
             path.touch(mode)
-        await accepted(await stores.opened(f"sqlite:///{path}"), envelope())
+        await insert_runs(await stores.open(f"sqlite:///{path}"), envelope())
         assert file_modes(tmp_path) == dict.fromkeys(
             ("own.db", "own.db-wal", "own.db-shm", "own.db-turn"), mode or 0o600
         )
@@ -100,13 +100,13 @@ async def test_lock_timeout_raises_unavailable_and_suggests_tx(short_timeout_sto
         assert time.monotonic() - began > 0.4
         assert len(await short_timeout_store.runs.list(EVERYTHING, limit=5, cursor=None)) == 0  # Reads still work.
         writer.execute("ROLLBACK")
-    await accepted(short_timeout_store, envelope())
+    await insert_runs(short_timeout_store, envelope())
 
 
 async def test_write_waits_for_another_writer(store: Store, sqlite_url: str) -> None:
     with closing(other_writer(sqlite_url)) as writer:
         asyncio.get_running_loop().call_later(0.3, writer.execute, "COMMIT")
-        await accepted(store, envelope())
+        await insert_runs(store, envelope())
 
 
 async def test_open_waits_for_concurrent_migration(sqlite_url: str) -> None:
@@ -116,7 +116,7 @@ async def test_open_waits_for_concurrent_migration(sqlite_url: str) -> None:
     with closing(other_writer(sqlite_url)) as writer:
         asyncio.get_running_loop().call_later(0.5, writer.execute, "COMMIT")
         await store.open()
-    await accepted(store, envelope())
+    await insert_runs(store, envelope())
     await store.close()
 
 
@@ -175,7 +175,7 @@ async def test_locked_file_raises_unavailable_in_callers_transaction(
     engine = create_engine(sqlite_url, connect_args={"timeout": 0})
     if begin is not None:
         event.listen(engine, "begin", lambda connection: connection.exec_driver_sql(begin))
-    [run_id] = await accepted(store, envelope())
+    [run_id] = await insert_runs(store, envelope())
     with closing(other_writer(sqlite_url)):
         with Session(engine) as session, pytest.raises(StoreUnavailable, match="locked"):
             await store.inbox.send_in(Message(id=run_id, recipient=run_id, name="m", value="1"), session)
@@ -188,7 +188,7 @@ async def test_locked_file_raises_unavailable_in_callers_transaction(
 async def test_deferred_transaction_takes_the_write_lock_before_reading(
     store: Store, sqlite_url: str, begin: str
 ) -> None:
-    run_ids = await accepted(store, envelope(), envelope())
+    run_ids = await insert_runs(store, envelope(), envelope())
     engine = create_engine(sqlite_url)
 
     @event.listens_for(engine, "after_cursor_execute")
@@ -243,10 +243,10 @@ async def test_commits_use_wal_and_full_sync(sqlite_url: str) -> None:
 
 async def test_new_file_is_migrated_automatically(stores: Stores, tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path / 'new.db'}"
-    store = await stores.opened(url)
-    await accepted(store, envelope())
+    store = await stores.open(url)
+    await insert_runs(store, envelope())
     await store.close()
-    reopened = await stores.opened(url)
+    reopened = await stores.open(url)
     assert len(await reopened.runs.list(EVERYTHING, limit=5, cursor=None)) == 1
 
 
@@ -265,23 +265,23 @@ def _is_not_the_version(_item: object, name: str | None, *_rest: object) -> bool
 async def test_incompatible_newer_schema_is_rejected(stores: Stores, store: Store, sqlite_url: str) -> None:
     async with store.engine.begin() as connection:
         await connection.execute(text(f"UPDATE {VERSION_TABLE} SET version_num = '9999'"))
-    await accepted(await stores.opened(sqlite_url), envelope())
+    await insert_runs(await stores.open(sqlite_url), envelope())
     async with store.engine.begin() as connection:
         await connection.execute(text("UPDATE actorjobs_identity SET oldest_compatible = '9999'"))
-    outdated = await stores.made(sqlite_url)
+    outdated = await stores.create(sqlite_url)
     with pytest.raises(SchemaOutdated, match=r"9999.*Upgrade the actorjobs package"):
         await outdated.open()
 
 
 async def test_in_memory_and_inline_stores_work(stores: Stores, sqlite_url: str) -> None:
     for url, inline in (("sqlite://", False), ("sqlite:///:memory:", True), (sqlite_url, True)):
-        store = await stores.opened(url, inline=inline)
-        [new] = await accepted(store, envelope())
+        store = await stores.open(url, inline=inline)
+        [new] = await insert_runs(store, envelope())
         assert [claim.run_id for claim in await take(store)] == [new]
 
 
 async def test_in_memory_store_exposes_no_engine(stores: Stores) -> None:
-    store = await stores.opened("sqlite://")
+    store = await stores.open("sqlite://")
     with pytest.raises(InvalidOption, match="Use a file"):
         _ = store.engine
 
@@ -304,7 +304,7 @@ async def test_canceled_insert_is_atomic(store: Store, sqlite_url: str) -> None:
             await waiting
     # The insert was in flight, so it completed before the cancellation propagated.
     assert (await store.runs.get(sent.id)).id == sent.id
-    await accepted(store, envelope())
+    await insert_runs(store, envelope())
 
 
 async def test_failure_of_a_canceled_transaction_is_not_logged(store: Store, caplog: pytest.LogCaptureFixture) -> None:
@@ -363,7 +363,7 @@ async def _use(store: Store) -> None:
 
 
 async def _assert_unavailable(stores: Stores, path: Path) -> None:
-    store = await stores.made(f"sqlite:///{path}")
+    store = await stores.create(f"sqlite:///{path}")
     with pytest.raises(StoreUnavailable) as raised:
         await _use(store)
     assert "\n" not in str(raised.value)
@@ -378,7 +378,7 @@ async def test_non_database_file_is_unavailable(stores: Stores, tmp_path: Path) 
 
 
 async def test_corrupt_database_is_unavailable(stores: Stores, store: Store, sqlite_url: str) -> None:
-    await accepted(store, *(envelope(payload="x" * 1000) for _ in range(300)))
+    await insert_runs(store, *(envelope(payload="x" * 1000) for _ in range(300)))
     await store.close()
     path = database_path(sqlite_url)
     noise = random.Random(7)
@@ -501,17 +501,17 @@ async def test_many_processes_open_new_file_concurrently(stores: Stores, fast_di
             process.send_url(url)
         for process in processes:
             assert await process.read_line() == "done", await process.finish()
-        store = await stores.opened(url)
+        store = await stores.open(url)
         assert len(await store.runs.list(EVERYTHING, limit=100, cursor=None)) == 5 * 4
     assert [await process.finish() for process in processes] == [""] * 4
 
 
 async def test_deleted_file_accepts_no_more_runs(stores: Stores, tmp_path: Path) -> None:
-    store = await stores.opened(f"sqlite:///{tmp_path}/gone.db")
-    await accepted(store, envelope())
+    store = await stores.open(f"sqlite:///{tmp_path}/gone.db")
+    await insert_runs(store, envelope())
     (tmp_path / "gone.db").unlink()
     with pytest.raises(StoreUnavailable, match="was deleted or replaced"):
-        await accepted(store, envelope())
+        await insert_runs(store, envelope())
 
 
 @pytest.mark.slow
@@ -535,7 +535,7 @@ async def test_own_commits_do_not_notify_listener(store: Store) -> None:
         await until(lambda: notified)  # The first poll always notifies.
         notified.clear()
         for _ in range(3):
-            await accepted(store, envelope())
+            await insert_runs(store, envelope())
         await asyncio.sleep(0.1)
     assert notified == []
 
@@ -549,7 +549,7 @@ async def test_listener_survives_closed_store(store: Store) -> None:
 @pytest.mark.slow
 async def test_closed_store_keeps_no_file_open(stores: Stores, sqlite_url: str) -> None:
     for _ in range(20):
-        store = await stores.opened(sqlite_url)
+        store = await stores.open(sqlite_url)
         async with store.listen(lambda _: None):
             reads = [asyncio.create_task(store.runs.count_by_state(EVERYTHING)) for _ in range(5)]
             await asyncio.sleep(0)
@@ -615,7 +615,7 @@ async def test_text_in_boolean_column_does_not_pause_queue(store: Store) -> None
     ids=["due", "poison candidates", "next", "poison candidate due", "settle"],
 )
 async def test_hot_statements_use_indexes(store: Store, statement: str) -> None:
-    await brought_to(store, RunState.SUCCEEDED)
+    await create_run_in(store, RunState.SUCCEEDED)
     parameters: Any = dict.fromkeys(re.findall(r":(\w+)", statement), 0) | {"jobs": "[]"}
     async with store.engine.connect() as connection:
         plan = (await connection.exec_driver_sql(f"EXPLAIN QUERY PLAN {statement}", parameters)).mappings().all()
@@ -628,7 +628,7 @@ async def test_hot_statements_use_indexes(store: Store, statement: str) -> None:
 
 
 async def test_error_that_mentions_a_lock_is_not_a_lock_timeout(stores: Stores, sqlite_url: str) -> None:
-    store = await stores.opened(sqlite_url)
+    store = await stores.open(sqlite_url)
     with pytest.raises(StoreUnavailable, match="does not have the schema"):
         await store._database.read(lambda connection: connection.exec_driver_sql("SELECT blocked FROM actorjobs_runs"))
 

@@ -19,7 +19,7 @@ from actorjobs._model.claims import ClaimRequest
 from actorjobs._store.backends.sqlite import database, wakeups
 from actorjobs._store.store import Store
 from tests.store.backends.sqlite.test_sqlite import database_path
-from tests.store.conformance.support import accepted, envelope
+from tests.store.conformance.support import envelope, insert_runs
 from tests.store.databases import Stores
 from tests.support.waiting import until
 
@@ -59,23 +59,23 @@ async def test_idle_listener_does_not_poll_but_is_woken_by_a_commit(
         pytest.skip("Only Linux can bind a socket at a long path.")
     (tmp_path / directory).mkdir()
     url = f"sqlite:///{tmp_path / directory}/jobs.db"
-    worker = await stores.opened(url)
-    client = await stores.opened(url)
+    worker = await stores.open(url)
+    client = await stores.open(url)
     async with listening(worker) as notified:
         write_without_signal(url)
         await asyncio.sleep(8 * database.POLL_SECONDS)
         assert not notified.is_set()
-        await accepted(client, envelope())
+        await insert_runs(client, envelope())
         await notified.wait()
     assert sockets(url) == []
 
 
 async def test_client_reaches_a_worker_through_a_symbolic_link(stores: Stores, sqlite_url: str, tmp_path: Path) -> None:
-    worker = await stores.opened(sqlite_url)
+    worker = await stores.open(sqlite_url)
     (tmp_path / "link.db").symlink_to(database_path(sqlite_url))
-    client = await stores.opened(f"sqlite:///{tmp_path}/link.db")
+    client = await stores.open(f"sqlite:///{tmp_path}/link.db")
     async with listening(worker) as notified:
-        await accepted(client, envelope())
+        await insert_runs(client, envelope())
         await notified.wait()
 
 
@@ -83,7 +83,7 @@ async def test_commit_of_a_plain_connection_is_noticed(
     stores: Stores, sqlite_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wakeups, "WATCH_SECONDS", 3600)
-    store = await stores.opened(sqlite_url)
+    store = await stores.open(sqlite_url)
     engine = create_engine(sqlite_url)
     async with listening(store) as notified:
         with engine.begin() as connection:
@@ -99,7 +99,7 @@ async def test_listener_stops_polling_if_the_commit_never_comes(
 ) -> None:
     monkeypatch.setattr(wakeups, "WATCH_SECONDS", 0)
     listener = wakeups.WakeupListener(lambda _topic: None)
-    await stores.opened(sqlite_url)
+    await stores.open(sqlite_url)
     with listener.bind(str(database_path(sqlite_url)), "worker"):
         wakeups.wake_workers(wakeups.wakeup_directory(str(database_path(sqlite_url))), wakeups.PENDING)
         await listener.wait(0.001)
@@ -108,7 +108,7 @@ async def test_listener_stops_polling_if_the_commit_never_comes(
 
 
 async def test_listener_without_a_socket_polls(stores: Stores, sqlite_url: str) -> None:
-    store = await stores.opened(sqlite_url)
+    store = await stores.open(sqlite_url)
     wakeup_path(sqlite_url).touch()
     async with listening(store) as notified:
         write_without_signal(sqlite_url)
@@ -116,8 +116,8 @@ async def test_listener_without_a_socket_polls(stores: Stores, sqlite_url: str) 
 
 
 async def test_only_old_sockets_of_dead_workers_are_removed(stores: Stores, sqlite_url: str) -> None:
-    worker = await stores.opened(sqlite_url)
-    client = await stores.opened(sqlite_url)
+    worker = await stores.open(sqlite_url)
+    client = await stores.open(sqlite_url)
     async with listening(worker):
         [live] = sockets(sqlite_url)
         for name in ("dead", "binding"):
@@ -126,13 +126,13 @@ async def test_only_old_sockets_of_dead_workers_are_removed(stores: Stores, sqli
                 other.bind(name)
         for path in (live, live.with_name("dead")):
             os.utime(path, (0, 0))
-        await accepted(client, envelope())
+        await insert_runs(client, envelope())
         assert {path.name for path in sockets(sqlite_url)} == {live.name, "binding"}
 
 
 @pytest.mark.slow
 async def test_worker_that_does_not_read_its_socket_never_blocks_a_writer(stores: Stores, sqlite_url: str) -> None:
-    async with listening(await stores.opened(sqlite_url)) as notified:
+    async with listening(await stores.open(sqlite_url)) as notified:
         write_without_signal(sqlite_url)
         for _ in range(2000):  # The event loop is blocked, so the socket's buffer fills up.
             wakeups.wake_workers(wakeups.wakeup_directory(str(database_path(sqlite_url))))
@@ -141,7 +141,7 @@ async def test_worker_that_does_not_read_its_socket_never_blocks_a_writer(stores
 
 async def test_full_buffer_wakes_every_queue(stores: Stores, sqlite_url: str) -> None:
     """The signal for another queue may have been dropped."""
-    store = await stores.opened(sqlite_url)
+    store = await stores.open(sqlite_url)
     queues: list[str | None] = []
     async with store.listen(lambda notification: queues.append(notification.queue)):
         await until(lambda: queues)
@@ -156,7 +156,7 @@ async def test_full_buffer_wakes_every_queue(stores: Stores, sqlite_url: str) ->
 async def test_socket_has_the_permissions_of_the_file(
     stores: Stores, sqlite_url: str, mode: int, directory_mode: int
 ) -> None:
-    store = await stores.opened(sqlite_url)
+    store = await stores.open(sqlite_url)
     database_path(sqlite_url).chmod(mode)
     async with listening(store):
         [path] = sockets(sqlite_url)
@@ -169,7 +169,7 @@ async def test_dispatch_is_not_throttled(
 ) -> None:
     monkeypatch.setattr(database, "POLL_SECONDS", 3600)
     monkeypatch.setattr(wakeups, "WATCH_SECONDS", 3600)
-    worker = await stores.opened(sqlite_url)
+    worker = await stores.open(sqlite_url)
     async with aj.Runtime(store=sqlite_url, jobs=[noop]).client() as client, listening(worker) as notified:
         await client.queues.pause("mail")
         await notified.wait()
@@ -201,7 +201,7 @@ async def test_plain_dispatch_sends_one_signal_and_few_workers_get_its_topic(sql
 
 
 async def test_lone_claim_reports_the_next_due_time(stores: Stores, sqlite_url: str) -> None:
-    store = await stores.opened(sqlite_url)
+    store = await stores.open(sqlite_url)
     await store.dispatches.insert([noop.envelope(), noop.options(delay=3600).envelope()])
     request = ClaimRequest(queue="mail", jobs={noop.name: 1}, limit=10, include_next_due=False)
     [result] = await store.attempts.claim_due([request], "worker")
