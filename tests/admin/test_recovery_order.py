@@ -166,7 +166,6 @@ async def test_dead_letter_holds_its_key_without_reaching_the_handler(harness: J
     assert done == ["B"]
 
 
-@pytest.mark.slow
 async def test_poison_run_holds_its_key(make_runtime: MakeRuntime, every_url: str) -> None:
     async with make_runtime(strict, store=every_url).client() as client:
         run = await strict.dispatch("A")
@@ -187,7 +186,6 @@ def test_unknown_dead_letter_policy_is_rejected() -> None:
         aj.Ordered(on_dead_letter="block")  # type: ignore[arg-type]
 
 
-@pytest.mark.slow_variants
 @pytest.mark.parametrize("delay", [0, 5, None], ids=["durable", "delayed child", "plain handler and chain"])
 async def test_waiting_for_a_child_with_the_same_key_is_rejected(harness: JobHarness, delay: int | None) -> None:
     parent = await (plain_parent.dispatch(7) if delay is None else durable_parent.dispatch(7, delay))

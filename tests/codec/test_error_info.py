@@ -264,7 +264,6 @@ def test_control_flow_exceptions_are_recorded(error: BaseException) -> None:
     assert truncate_error(error).name == type(error).__name__
 
 
-@pytest.mark.slow
 @given(st.text(), st.integers(80, 200), st.booleans())
 def test_clip_never_exceeds_its_limit(text: str, limit: int, keep_end: bool) -> None:
     clipped = clip(text * 7, limit, keep_end=keep_end)

@@ -99,7 +99,6 @@ def test_single_use_types_are_rejected(annotation: Any) -> None:
         TypeCodec(annotation, what="payload")
 
 
-@pytest.mark.slow
 async def test_arguments_steps_messages_and_results(sqlite_url: str) -> None:
     def load() -> Iterable[int]:
         return iter([2])

@@ -119,7 +119,6 @@ circular: list[Any] = []
 circular.append(circular)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "path", "reason"),
     [
@@ -232,7 +231,6 @@ def test_encoding_many_nulls_takes_linear_time() -> None:
 # --- parse -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [
@@ -295,7 +293,7 @@ def test_strict_json_is_read_exactly(text: str | bytes, value: Any) -> None:
     assert type(codec.parse(text)) is type(value)
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("digits", [5_000, 20_000_000])
 def test_huge_number_is_rejected_quickly(digits: int) -> None:
     """Converting the digits to an integer would take hours."""
@@ -321,7 +319,6 @@ def test_parse_returns_a_value_or_raises_payload_invalid(text: str | bytes) -> N
     assert codec.decode(codec.encode(value)) == value
 
 
-@pytest.mark.slow
 @given(st.text(st.sampled_from('[]{}",:\\u0019.-eEnultrfas \n'), max_size=40))
 def test_parse_handles_almost_valid_json(text: str) -> None:
     try:

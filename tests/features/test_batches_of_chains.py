@@ -40,7 +40,6 @@ async def list_results(batch: aj.types.Batch) -> list[Any]:
     return [run.result async for run in batch.runs("succeeded")]
 
 
-@pytest.mark.slow
 async def test_only_the_last_link_is_a_result(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batch_module, "PAGE_SIZE", 2)
     async with aj.Runtime(jobs=[download, load], store=every_url) as runtime:

@@ -355,7 +355,6 @@ async def test_chunks_are_split_by_bytes_and_by_timeout(sqlite_url: str, monkeyp
     assert calls(await perform(sqlite_url, on_loop, envelopes)) == [[0, 1], [2, 3]]
 
 
-@pytest.mark.slow
 async def test_the_spans_of_released_runs_end(sqlite_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("actorjobs._worker.chunks.PREPARE_SECONDS", 0)
     exporter = InMemorySpanExporter()

@@ -56,7 +56,6 @@ async def test_a_virtual_clock_ticks_schedules_before_it_expires_runs(make_runti
         assert (len((await runtime.runs.list()).runs), info.missed) == (3, 3)
 
 
-@pytest.mark.slow
 async def test_missed_ticks_are_observed(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock(NEW_YEAR)
     job = Recorder(clock).job
@@ -88,7 +87,6 @@ async def test_virtual_clock_fast_forwards_month_of_daily_runs(make_runtime: Mak
     assert max(at - tick for at, tick in zip(recorder.started, recorder.ticks, strict=True)) < timedelta(seconds=1)
 
 
-@pytest.mark.slow
 async def test_schedules_are_created_and_managed_at_runtime(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock(NEW_YEAR)
     recorder = Recorder(clock)
@@ -144,7 +142,6 @@ async def test_each_tick_creates_one_run_across_workers(make_runtime: MakeRuntim
     assert len(set(recorder.runs)) == len(recorder.runs)
 
 
-@pytest.mark.slow
 async def test_schedule_rejected_by_database_does_not_block_others(
     make_runtime: MakeRuntime, sqlite_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -166,7 +163,6 @@ async def test_schedule_rejected_by_database_does_not_block_others(
     assert len([record for record in caplog.records if "Schedule c failed to dispatch its run" in record.message]) == 1
 
 
-@pytest.mark.slow
 async def test_policy_controls_access_to_schedules(make_runtime: MakeRuntime) -> None:
     class OwnTenant:
         def allows(self, access: aj.types.Access) -> bool:
@@ -198,7 +194,6 @@ async def test_policy_controls_access_to_schedules(make_runtime: MakeRuntime) ->
         assert len(recorder.ticks) == 1
 
 
-@pytest.mark.slow
 async def test_newest_version_wins_while_it_is_running(make_runtime: MakeRuntime) -> None:
     recorder = Recorder(aj.SystemClock())
 
@@ -247,7 +242,6 @@ async def test_start_is_inclusive_and_end_is_exclusive(make_runtime: MakeRuntime
     assert recorder.ticks == [start, start + HOUR]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("jitter", [0, 5])
 async def test_expiry_counts_from_the_tick(make_runtime: MakeRuntime, jitter: float) -> None:
     clock = aj.VirtualClock(NEW_YEAR)
@@ -281,7 +275,6 @@ async def test_a_virtual_clock_keeps_ticking_after_a_tick_has_waited(make_runtim
     assert sorted(datetime.fromisoformat(run.meta["tick"]).hour for run in runs) == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.slow
 async def test_pause_counts_waiting_ticks_as_missed(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock(NEW_YEAR + 0.9 * HOUR)
     seen: list[aj.types.Observation] = []
@@ -295,7 +288,6 @@ async def test_pause_counts_waiting_ticks_as_missed(make_runtime: MakeRuntime) -
     assert missed == [("acme", {"schedule": "often", "missed": 4})]
 
 
-@pytest.mark.slow
 async def test_run_now_takes_the_unique_period_of_the_local_day(make_runtime: MakeRuntime) -> None:
     zone = ZoneInfo("America/Los_Angeles")
     evening = datetime(2030, 1, 7, 20, tzinfo=zone).astimezone(UTC)
@@ -310,7 +302,6 @@ async def test_run_now_takes_the_unique_period_of_the_local_day(make_runtime: Ma
     assert recorder.ticks == [evening, evening + 24 * HOUR]
 
 
-@pytest.mark.slow
 async def test_manual_runs_and_caught_up_ticks_are_in_the_time_zone_of_the_schedule(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock(datetime(2030, 1, 31, 12, tzinfo=UTC))
     recorder = Recorder(clock)

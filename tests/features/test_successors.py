@@ -172,7 +172,6 @@ async def test_the_work_is_not_done_twice(runtime: aj.Runtime) -> None:
     assert (await runtime.runs.counts()).states[aj.RunState.SUCCEEDED] == 1
 
 
-@pytest.mark.slow
 async def test_rejects_dependency_cycles(runtime: aj.Runtime) -> None:
     first = work.envelope("one")
     second = work.envelope("two")
@@ -305,7 +304,6 @@ async def test_replay_of_blocked_run_is_also_blocked(runtime: aj.Runtime) -> Non
     assert await replayed.result(timeout=60) == await last.result(timeout=60) == "good, then more"
 
 
-@pytest.mark.slow
 async def test_run_cannot_replace_its_own_dependency(runtime: aj.Runtime) -> None:
     keyed = work.options(idempotency_key="k")
     old = await keyed.dispatch("bad")
@@ -427,7 +425,6 @@ async def test_retry_can_skip_completed_work(runtime: aj.Runtime) -> None:
     assert sorted(seen) == ["x done", "y done"]
 
 
-@pytest.mark.slow
 async def test_a_policy_protects_the_batches_of_a_tenant(url: str) -> None:
     class OwnTenant:
         def allows(self, access: aj.types.Access) -> bool:

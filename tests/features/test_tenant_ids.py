@@ -92,7 +92,6 @@ async def test_tenant_zero_reaches_handlers_filters_and_policies(make_runtime: M
         assert [entry.tenant for entry in await runtime.audit.list(action="refund")] == ["0"]
 
 
-@pytest.mark.slow
 async def test_admin_api_accepts_an_integer(make_runtime: MakeRuntime) -> None:
     async with make_runtime(report) as runtime:
         app = Dashboard(runtime, authorize=lambda request: User(name="ann", tenants=[1]))

@@ -119,7 +119,6 @@ async def test_reports_stuck_handlers_that_hold_all_slots(
     assert hanging[0].id in advice
 
 
-@pytest.mark.slow
 async def test_finds_late_runs_behind_many_others(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"FEW": 0, "SCAN_SECONDS": 0.0, "FIRST_WINDOW": 1}.items():
         monkeypatch.setattr(pagination, name, value)
@@ -248,7 +247,6 @@ async def mostly_removed(ctx: aj.DurableContext) -> None:
     await ctx.wait_for("never sent", int)
 
 
-@pytest.mark.slow
 async def test_check_pending_compares_the_journal_with_the_code(
     make_runtime: MakeRuntime, clock: aj.VirtualClock
 ) -> None:

@@ -45,7 +45,6 @@ async def test_branches_continue_while_another_sleeps(every_url: str) -> None:
     assert finished.outcomes == ["suspended", "succeeded"]
 
 
-@pytest.mark.slow
 async def test_sleeping_branches_keep_their_own_entries(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def remind(to: str, delay: float) -> None:
@@ -69,7 +68,6 @@ async def test_failed_step_does_not_cut_off_or_repeat_a_concurrent_step(every_ur
     assert (finished.run.result, done) == (["charge", "mail"], ["mail", "charge", "mail", "mail"])
 
 
-@pytest.mark.slow
 async def test_timers_fire_while_another_branch_is_working(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def retries() -> None:
@@ -82,7 +80,6 @@ async def test_timers_fire_while_another_branch_is_working(sqlite_url: str) -> N
     assert (finished.outcomes, done) == (["succeeded"], ["mail", "mail", "export"])
 
 
-@pytest.mark.slow
 async def test_all_branches_finish_before_the_first_error_in_argument_order_is_raised(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def later(name: str, delay: float, error: Exception | None) -> None:
@@ -95,7 +92,6 @@ async def test_all_branches_finish_before_the_first_error_in_argument_order_is_r
     assert (finished.error.message, done) == ("Step 'a' failed after 1 try: Declined.", ["b", "a", "c"])
 
 
-@pytest.mark.slow
 async def test_failures_caught_in_nested_branches_are_raised_again_on_resume(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def branch() -> None:
@@ -137,7 +133,6 @@ async def test_sleep_name_can_be_repeated_in_consecutive_gathers(sqlite_url: str
     assert (finished.run.result, finished.run.attempt, len(finished.steps)) == ([], 6, 5)
 
 
-@pytest.mark.slow
 async def test_asyncio_concurrency_is_allowed_inside_a_step(sqlite_url: str) -> None:
     async def fan_out() -> None:
         with suppress(TimeoutError):
@@ -210,7 +205,6 @@ async def run_agent(call: Callable[[str], Awaitable[Any]], *turns: list[str]) ->
     return results
 
 
-@pytest.mark.slow
 async def test_library_runs_steps_and_waits_in_its_own_tasks(every_url: str) -> None:
     @aj.job("durable:job", retry=aj.Retry(2, aj.Fixed(10)))
     async def job(ctx: aj.DurableContext) -> list[Any]:
@@ -251,7 +245,6 @@ async def test_step_finishes_although_the_library_cancels_its_task(sqlite_url: s
     assert (finished.run.state, done) == ("succeeded", ["broken", "charge", "after"])
 
 
-@pytest.mark.slow
 async def test_cancellation_reaches_the_handler_through_the_library(sqlite_url: str) -> None:
     @aj.job("durable:job")
     async def job(ctx: aj.DurableContext) -> None:
@@ -271,7 +264,6 @@ async def test_cancellation_reaches_the_handler_through_the_library(sqlite_url: 
         assert ((await handle.run()).state, done) == ("canceled", ["clean up"])
 
 
-@pytest.mark.slow
 async def test_library_that_swallows_the_suspension_runs_no_further_steps(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async with ctx.branches() as group:
@@ -287,7 +279,6 @@ async def test_library_that_swallows_the_suspension_runs_no_further_steps(sqlite
     assert (finished.run.state, sorted(done)) == ("succeeded", ["a 2", "b 2"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "advice"), [("bypass", "use ctx.branches()"), ("outlive", "Await all tasks inside the block")]
 )

@@ -62,7 +62,7 @@ async def test_only_an_uncaught_transient_failure_opens_the_breaker(problem: str
     assert ("valid" not in done) is opens
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("reaction", ["raise", "sleep"])
 async def test_probe_with_a_non_retryable_error_closes_the_breaker(reaction: str) -> None:
     job = define(pay, retry=NO_RETRY, limits=BREAKER)

@@ -79,7 +79,6 @@ async def test_running_step_finishes_before_the_cancellation_is_raised(every_url
     assert finished.states == {"create": "done", "use": "canceled", "delete": "done"}
 
 
-@pytest.mark.slow
 async def test_run_succeeds_if_it_is_canceled_during_its_last_step(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> str:
         return await ctx.step("ship", do_slowly, "ship")
@@ -87,7 +86,6 @@ async def test_run_succeeds_if_it_is_canceled_during_its_last_step(sqlite_url: s
     assert (await cancel_after(1, sqlite_url, handler)).run.result == "ship"
 
 
-@pytest.mark.slow
 async def test_except_exception_does_not_catch_a_cancellation(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         with suppress(Exception):
@@ -97,7 +95,6 @@ async def test_except_exception_does_not_catch_a_cancellation(sqlite_url: str) -
     assert ((await cancel_after(60, sqlite_url, handler)).run.state, done) == ("canceled", [])
 
 
-@pytest.mark.slow
 async def test_handler_can_handle_a_cancellation_and_succeed(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> str:
         with suppress(aj.RunCanceled):
@@ -109,7 +106,6 @@ async def test_handler_can_handle_a_cancellation_and_succeed(sqlite_url: str) ->
     assert (finished.run.state, finished.run.result) == ("succeeded", "summary")
 
 
-@pytest.mark.slow
 async def test_failed_compensation_dead_letters_the_run_and_retry_finishes_it(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:
@@ -207,7 +203,6 @@ async def test_resumed_run_finishes_the_sleep_that_was_canceled(every_url: str) 
         assert ((await runs.get(resumed.id)).state, done) == ("succeeded", ["charge", "ship"])
 
 
-@pytest.mark.slow
 async def test_cancel_inside_a_step_is_raised_as_run_canceled(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:
@@ -224,7 +219,6 @@ async def test_cancel_inside_a_step_is_raised_as_run_canceled(sqlite_url: str) -
 # Deadlines
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["sleep", "message", "steps"])
 async def test_deadline_cancels_the_run_and_lets_it_compensate(every_url: str, operation: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
@@ -246,7 +240,6 @@ async def test_deadline_cancels_the_run_and_lets_it_compensate(every_url: str, o
     assert (finished.run.state, done) == ("canceled", [*parts, f"{seconds} s: The run has exceeded its deadline."])
 
 
-@pytest.mark.slow
 async def test_deadline_is_measured_from_the_dispatch(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("charge", do, "charge")

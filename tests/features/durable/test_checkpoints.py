@@ -147,7 +147,6 @@ async def test_checkpoint_requires_a_commit_in_a_child_process(sqlite_url: str) 
             await (await isolated.dispatch()).result()
 
 
-@pytest.mark.slow
 async def test_session_of_another_thread_does_not_prevent_a_checkpoint(sqlite_url: str) -> None:
     async def handler(ctx: aj.JobContext) -> None:
         with Session() as session:

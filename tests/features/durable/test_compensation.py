@@ -15,7 +15,6 @@ from tests.features.durable.effects import DAY, Declined, define, do, do_slowly,
 from tests.features.durable.test_cancellation import cancel_after
 
 
-@pytest.mark.slow
 async def test_identical_dispatches_after_a_checkpoint_are_not_dropped(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def pages() -> None:
@@ -74,7 +73,6 @@ async def test_shielded_step_runs_before_the_cancellation_is_raised(sqlite_url: 
     assert (finished.run.state, done) == ("canceled", ["use", "delete"])
 
 
-@pytest.mark.slow
 async def test_handled_cancel_of_a_step_does_not_hide_a_cancellation(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         with suppress(aj.RunCanceled):
@@ -86,7 +84,6 @@ async def test_handled_cancel_of_a_step_does_not_hide_a_cancellation(sqlite_url:
     assert (finished.run.state, done) == ("canceled", ["offer"])
 
 
-@pytest.mark.slow
 async def test_no_step_starts_after_a_cancellation_in_the_backoff_of_the_run(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("reserve", do, "reserve")
@@ -97,7 +94,6 @@ async def test_no_step_starts_after_a_cancellation_in_the_backoff_of_the_run(eve
     assert (finished.run.state, "charge" in done) == ("canceled", False)
 
 
-@pytest.mark.slow
 async def test_gather_raises_the_error_of_a_failed_compensation(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def pay() -> None:
@@ -113,7 +109,6 @@ async def test_gather_raises_the_error_of_a_failed_compensation(sqlite_url: str)
     assert (finished.run.state, finished.error.name) == ("dead_lettered", "StepFailed")
 
 
-@pytest.mark.slow
 async def test_compensated_error_is_not_retried_when_it_is_wrapped(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:
@@ -141,7 +136,6 @@ def sleep_that_is_not_awaited(ctx: aj.DurableContext) -> None:
     _ = ctx.sleep("trial", DAY)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "handler", [timeout_around_a_suspension, session_without_a_connection, sleep_that_is_not_awaited]
 )
@@ -172,7 +166,6 @@ async def test_operation_without_await_is_refused(sqlite_url: str, operation: st
     assert "never awaited" in finished.error.message
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 async def test_operation_that_an_error_has_discarded_does_not_prevent_compensation(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
@@ -213,7 +206,6 @@ async def test_retry_leaves_the_siblings_of_a_compensated_branch_canceled(sqlite
         assert ((await handle.run()).state, done) == ("canceled", ["refund"] * 4)
 
 
-@pytest.mark.slow
 async def test_dispatch_from_a_thread_without_the_context_of_its_step_is_refused(sqlite_url: str) -> None:
     def handler(ctx: aj.DurableContext) -> None:
         def fan_out() -> None:

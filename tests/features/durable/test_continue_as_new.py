@@ -82,7 +82,6 @@ async def test_each_generation_has_its_own_journal_and_children(runtime: aj.Runt
     assert [entry.event for entry in await runtime.runs.history(run.id)].count("continued") == 2
 
 
-@pytest.mark.slow
 async def test_each_generation_has_its_own_keys(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     run = await pages.dispatch(Page(number=1))
     await clock.advance(1)
@@ -110,7 +109,6 @@ async def test_next_generation_gets_pending_messages_only(runtime: aj.Runtime, c
     assert (await run.run()).result == [1, 2, 3, 4]
 
 
-@pytest.mark.slow
 async def test_message_keys_of_earlier_generations_expire(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     run = await counter.dispatch([])
     for days in (6, 2, 1):
@@ -128,7 +126,6 @@ async def test_children_of_earlier_generations_are_purged(runtime: aj.Runtime, c
     assert len(await runtime.runs.list(job=invoice.name)) < 10
 
 
-@pytest.mark.slow
 async def test_waiter_receives_result_of_last_generation(every_url: str, clock: aj.VirtualClock) -> None:
     @aj.job("generations:parent")
     async def parent(ctx: aj.DurableContext) -> int:
@@ -149,7 +146,6 @@ async def test_later_generation_compensates_on_cancel(runtime: aj.Runtime, clock
     assert ((await run.run()).state, done[2:]) == ("canceled", ["refund 2"])
 
 
-@pytest.mark.slow
 async def test_cancel_during_last_step_reaches_next_generation(every_url: str, clock: aj.VirtualClock) -> None:
     @aj.job("generations:endless")
     async def endless(ctx: aj.DurableContext) -> None:
@@ -166,7 +162,6 @@ async def test_cancel_during_last_step_reaches_next_generation(every_url: str, c
         assert ((await run.run()).state, done) == ("canceled", ["tick"])
 
 
-@pytest.mark.slow
 async def test_deadline_spans_all_generations(sqlite_url: str, clock: aj.VirtualClock) -> None:
     @aj.job("generations:limited", deadline=timedelta(hours=2, minutes=30))
     async def limited(ctx: aj.DurableContext) -> None:
@@ -195,7 +190,6 @@ async def test_invalid_arguments_keep_the_journal(sqlite_url: str, clock: aj.Vir
         assert [step.name for step in await runtime.runs.steps(run.id)] == ["charge"]
 
 
-@pytest.mark.slow
 async def test_next_payload_is_encrypted(sqlite_url: str, clock: aj.VirtualClock) -> None:
     async with aj.Runtime(store=sqlite_url, jobs=JOBS, clock=clock, encryption=aj.Keys(aj.Keys.generate())) as runtime:
         run = await counter.dispatch([])

@@ -43,7 +43,6 @@ async def test_each_step_has_its_own_tries(every_url: str) -> None:
     assert [(step.failures, step.tries) for step in finished.steps.values()] == [(2, 3)] * 3
 
 
-@pytest.mark.slow
 async def test_step_options_override_the_retry_policy_of_the_job(sqlite_url: str) -> None:
     @aj.job("durable:job", retry=ONCE)
     async def job(ctx: aj.DurableContext) -> None:
@@ -72,7 +71,7 @@ async def test_uncaught_failure_dead_letters_the_run_with_the_original_traceback
     assert "in do_sync" in finished.error.stack
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("error", "retry", "tries"),
     [
@@ -120,7 +119,6 @@ async def test_error_between_steps_uses_the_attempts_of_the_run(sqlite_url: str)
     assert (finished.run.state, finished.outcomes, done) == ("dead_lettered", ["failed"] * 3, ["charge"])
 
 
-@pytest.mark.slow
 async def test_max_elapsed_between_steps_is_measured_from_the_last_operation(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.sleep("pause", DAY)
@@ -162,7 +160,6 @@ async def test_fallback_does_not_retry_the_failed_step_on_resume(every_url: str)
     assert finished.outcomes == ["failed", "failed", "suspended", "suspended", "succeeded"]
 
 
-@pytest.mark.slow
 async def test_caught_failure_is_the_same_in_every_attempt(every_url: str) -> None:
     errors: dict[str, Exception] = {
         "created at run time": type("NoSuchKey", (Declined,), {})("key"),
@@ -189,7 +186,6 @@ async def test_caught_failure_is_the_same_in_every_attempt(every_url: str) -> No
     assert seen["subprocess"][0][1] == str(errors["subprocess"])
 
 
-@pytest.mark.slow
 async def test_rejected_dispatch_is_recorded_and_not_retried(sqlite_url: str) -> None:
     @aj.job("durable:sync", unique=aj.Unique(("customer",), on_conflict="raise"))
     async def sync(customer: int) -> None:
@@ -282,7 +278,6 @@ async def test_timeout_applies_to_code_between_steps(sqlite_url: str) -> None:
     assert done == ["charge", "between steps", "between steps", "release in attempt 2"]
 
 
-@pytest.mark.slow
 async def test_step_that_ignores_its_timeout_ends_the_attempt(sqlite_url: str) -> None:
     async def stubborn() -> None:
         with suppress(asyncio.CancelledError):
@@ -339,7 +334,7 @@ async def test_retry_repeats_a_failure_that_was_raised_after_other_steps(every_u
         assert ((await handle.run()).state, done.count("ship"), done.count("alert")) == ("succeeded", 4, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("from_step", "repeated"),
     [("charge", ["charge", "mail", "ship"]), ("mail", ["mail", "ship"]), ("ship", ["ship"])],

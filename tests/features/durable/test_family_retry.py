@@ -63,7 +63,6 @@ async def harness(every_url: str) -> AsyncIterator[JobHarness]:
         yield harness
 
 
-@pytest.mark.slow
 async def test_retry_includes_only_the_children_that_ended_the_run(harness: JobHarness) -> None:
     runs = harness.runtime.runs
     [run] = await runs.list(job=root.name)
@@ -179,7 +178,6 @@ async def test_bulk_retry_revives_a_child_of_a_canceled_parent_only_with_that_pa
         assert ((await run.run()).state, done) == (("succeeded", ["a"]) if children else ("canceled", []))
 
 
-@pytest.mark.slow
 async def test_bulk_retry_refuses_a_parent_whose_child_has_a_duplicate(every_url: str) -> None:
     unique = child.options(unique=aj.Unique())
 
@@ -198,7 +196,6 @@ async def test_bulk_retry_refuses_a_parent_whose_child_has_a_duplicate(every_url
     assert (result.done, [run_id for run_id, _ in result.failed]) == (0, [run.id])
 
 
-@pytest.mark.slow
 async def test_parent_stays_failed_if_the_policy_denies_a_child(every_url: str) -> None:
     class DenyItemB:
         def allows(self, access: aj.Access) -> bool:
@@ -215,7 +212,6 @@ async def test_parent_stays_failed_if_the_policy_denies_a_child(every_url: str) 
         assert len(await runs.list(state="dead_lettered")) == 3
 
 
-@pytest.mark.slow
 async def test_skip_survives_a_new_generation(every_url: str) -> None:
     @aj.job("family:endless")
     async def endless(ctx: aj.DurableContext, is_first: bool) -> None:

@@ -54,7 +54,6 @@ async def count_replays(handle: aj.RunHandle[Any]) -> int:
     return (await handle.run()).attempt - 1
 
 
-@pytest.mark.slow_variants
 @pytest.mark.parametrize("fails", [False, True])
 async def test_children_share_a_wakeup(runtime: aj.Runtime, clock: aj.VirtualClock, fails: bool) -> None:
     handle = await start(runtime, *([run_id] for run_id in await finish_in(2, 3, 6, fails=fails)))
@@ -63,7 +62,6 @@ async def test_children_share_a_wakeup(runtime: aj.Runtime, clock: aj.VirtualClo
     assert (second.started_at - first.started_at).total_seconds() == pytest.approx(7, abs=0.1)
 
 
-@pytest.mark.slow
 async def test_wait_any_is_one_wait(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     handle = await start(runtime, await finish_in(2, DAY), await finish_in(DAY, DAY), pending=8)
     await clock.advance(2)
@@ -88,7 +86,7 @@ async def cause(runtime: aj.Runtime, run_id: str, event: str) -> None:
         await runtime.runs.cancel(run_id)
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("event", "delay"), [("none", 5), ("message", 0), ("cancellation", 0), ("timer", 3)])
 async def test_child_finishes_during_a_suspension(
     runtime: aj.Runtime, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch, event: str, delay: int

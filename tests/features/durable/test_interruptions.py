@@ -108,7 +108,6 @@ async def test_first_step_that_was_cut_off_is_finished_and_compensated(every_url
     assert done == ["charge", "charge", "refund"]
 
 
-@pytest.mark.slow
 async def test_error_of_a_step_that_was_cut_off_is_not_recorded(sqlite_url: str) -> None:
     async def upload() -> None:
         try:
@@ -169,7 +168,6 @@ async def test_draining_suspends_a_run_in_a_short_sleep(sqlite_url: str, clock: 
         assert (await report(handle.id)).outcomes == ["suspended", "succeeded"]
 
 
-@pytest.mark.slow
 async def test_attempt_that_lost_its_lease_records_nothing_and_starts_no_step(every_url: str) -> None:
     exited = asyncio.Event()
 
@@ -210,7 +208,6 @@ async def test_forced_cancellation_cuts_off_a_step_and_skips_compensation(every_
     assert (finished.run.state, finished.states, done) == ("canceled", {"create": "done"}, ["create", "use"])
 
 
-@pytest.mark.slow
 async def test_forced_cancellation_does_not_wake_a_sleeping_run(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         try:

@@ -36,7 +36,6 @@ async def test_every_worker_logs_the_result_of_one_analysis(
     assert read_source.call_count == 1
 
 
-@pytest.mark.slow
 async def test_worker_starts_if_the_analysis_fails(
     sqlite_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -168,7 +168,7 @@ async def test_unfinished_compensation_can_only_be_finished(harness: JobHarness,
     assert done == UNDONE + SHIPPED
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("cause", ["bug", "ship", "slow ship"])
 async def test_run_continues_after_its_compensation(harness: JobHarness, cause: str) -> None:
     runs = harness.runtime.runs
@@ -234,7 +234,6 @@ async def test_failed_compensation_is_dismissed_only_by_force(harness: JobHarnes
     assert done == ["charge", "pack"]
 
 
-@pytest.mark.slow
 async def test_compensation_restricts_ancestors_and_descendants(harness: JobHarness) -> None:
     runs = harness.runtime.runs
     run = await perform(harness, grandparent.dispatch(), "pack")
@@ -252,7 +251,6 @@ async def test_compensation_restricts_ancestors_and_descendants(harness: JobHarn
     assert "`runs" not in str((await runs.explain(child.id)).reasons)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["step", "child", "keyed child"])
 async def test_ignored_failure_of_a_compensation_can_be_retried(harness: JobHarness, how: str) -> None:
     runs = harness.runtime.runs
@@ -265,7 +263,6 @@ async def test_ignored_failure_of_a_compensation_can_be_retried(harness: JobHarn
     assert "It has compensated" in str((await runs.explain(run.id)).reasons)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ships", [True, False])
 async def test_resumed_run_bypasses_a_compensation_only_by_force(sqlite_url: str, ships: bool) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
@@ -340,7 +337,7 @@ async def test_no_retry_merely_replays_a_recorded_failure(sqlite_url: str, handl
         assert (await run.run()).state == "succeeded"
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("bulk", [True, False])
 async def test_skipping_a_backoff_ends_no_sleep(every_url: str, bulk: bool) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
@@ -358,7 +355,7 @@ async def test_skipping_a_backoff_ends_no_sleep(every_url: str, bulk: bool) -> N
         assert done[2:] == ["charge"]
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("hangs", "state"), [(False, "succeeded"), (True, "dead_lettered")])
 async def test_timeout_of_a_step_waits_for_a_shield(sqlite_url: str, hangs: bool, state: str) -> None:
     async def transfer() -> None:
@@ -373,7 +370,6 @@ async def test_timeout_of_a_step_waits_for_a_shield(sqlite_url: str, hangs: bool
     assert (finished.run.state, finished.run.attempt, done) == (state, 1, ["transfer", "after"])
 
 
-@pytest.mark.slow
 async def test_step_in_a_task_that_is_never_awaited_is_refused(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         asyncio.ensure_future(ctx.step("mail", do, "mail"))  # noqa: RUF006
@@ -389,7 +385,6 @@ async def test_compensated_replay_is_not_deleted(harness: JobHarness) -> None:
         await harness.runtime.runs.delete(replay.id)
 
 
-@pytest.mark.slow
 async def test_sleep_after_a_failure_does_not_cause_empty_retries(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         with suppress(aj.StepFailed):
@@ -491,7 +486,7 @@ async def test_only_a_later_compensation_forbids_the_retry_of_a_child(
         assert (earlier.state, later.state) == ("succeeded" if method == "step" else "dead_lettered", "succeeded")
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("tries", "has_own_compensation"), [(1, False), (2, False), (1, True)])
 async def test_compensation_forbids_a_retry_in_a_sibling_branch(
     sqlite_url: str, tries: int, has_own_compensation: bool
@@ -546,7 +541,6 @@ async def test_explain_shows_how_to_repeat_a_caught_failure(sqlite_url: str, ale
         assert (await run.run()).state == "succeeded"
 
 
-@pytest.mark.slow
 async def test_compensation_that_returns_a_handle_is_advised_to_return_its_id(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.compensate("undo", pack.dispatch)

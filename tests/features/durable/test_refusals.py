@@ -248,7 +248,7 @@ async def continue_as_new_in_a_step(ctx: aj.DurableContext, is_fixed: bool) -> N
     await ctx.step("restart", restart)
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("name", "is_caught"),
     # The runtime cannot see a Snooze that the handler catches.
@@ -283,7 +283,6 @@ async def test_mistake_is_refused_and_retry_resumes_after_the_fix(
         assert ((await handle.run()).state, done) == ("succeeded", ["before", *all_effects, "after"])
 
 
-@pytest.mark.slow
 async def test_refusal_points_to_the_line_of_the_mistake(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await note.dispatch("the mistake")
@@ -291,7 +290,6 @@ async def test_refusal_points_to_the_line_of_the_mistake(sqlite_url: str) -> Non
     assert 'note.dispatch("the mistake")' in (await run_to_completion(sqlite_url, handler, note)).error.stack
 
 
-@pytest.mark.slow
 async def test_handler_cannot_succeed_by_catching_a_refusal(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> str:
         with suppress(BaseException):
@@ -311,7 +309,6 @@ async def test_refusal_in_a_task_that_nothing_awaits_ends_the_attempt(sqlite_url
     assert (await run_to_completion(sqlite_url, handler)).error.name == "NotDurable"
 
 
-@pytest.mark.slow
 async def test_running_step_is_recorded_after_a_refusal_in_another_branch(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def pay() -> None:
@@ -326,7 +323,6 @@ async def test_running_step_is_recorded_after_a_refusal_in_another_branch(sqlite
     assert finished.states == {"start": "done", "charge": "done"}
 
 
-@pytest.mark.slow
 async def test_dispatch_as_a_step_function_is_advised_to_return_an_id(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("mail", note.dispatch, "mail")
@@ -336,7 +332,6 @@ async def test_dispatch_as_a_step_function_is_advised_to_return_an_id(sqlite_url
     assert "a function that returns the run's ID" in finished.error.message
 
 
-@pytest.mark.slow
 async def test_step_cannot_take_the_name_of_a_dispatch(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await (ctx.dispatch("mail", note, "job") if ctx.attempt == 1 else ctx.step("mail", do, "step"))
@@ -347,7 +342,6 @@ async def test_step_cannot_take_the_name_of_a_dispatch(sqlite_url: str) -> None:
     assert "recorded as a dispatch but is now a step" in finished.error.message
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("handler_does_io")
 async def test_step_cannot_leave_its_transaction_open(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:

@@ -111,7 +111,6 @@ async def test_cancellation_passes_an_added_operation(sqlite_url: str, added: st
     assert finished.states["wait_for(paid)"] == "canceled"
 
 
-@pytest.mark.slow
 async def test_deadline_passes_an_added_step_of_a_def_handler(every_url: str) -> None:
     def handler(ctx: aj.DurableContext, items: list[str] = ["room"]) -> None:  # noqa: B006
         item = items.pop()  # Each call needs its own payload.
@@ -145,7 +144,7 @@ async def test_added_step_that_fails_delays_the_compensation_until_a_retry(every
     assert ((await releases.deploy(handler, "retry")).run.state, effects()) == ("canceled", ["charge", "refund"])
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("body", [nothing, bug], ids=["fixed", "not fixed"])
 @pytest.mark.parametrize("added", ADDED)
 async def test_compensation_finishes_after_a_release(sqlite_url: str, added: str, body: Operation) -> None:
@@ -160,7 +159,6 @@ async def test_compensation_finishes_after_a_release(sqlite_url: str, added: str
     assert "It has compensated" in releases.explanation
 
 
-@pytest.mark.slow
 async def test_compensation_that_the_handler_cannot_reach_leaves_a_way_out(every_url: str) -> None:
     releases = Releases(every_url)
     await releases.deploy(order(second=ADDED["step"], body=bug, refund_failures=1), seconds=1)
@@ -182,7 +180,6 @@ async def test_retry_repeats_a_failure_that_an_added_step_has_followed(sqlite_ur
     assert (await releases.deploy(handler, "retry")).run.state == "succeeded"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("added", ["sleep", "wait"])
 async def test_run_that_continues_after_compensating_does_not_skip_an_added_operation(
     sqlite_url: str, added: str
@@ -199,7 +196,6 @@ async def test_run_that_continues_after_compensating_does_not_skip_an_added_oper
     assert (waiting.run.state, done) == ("scheduled", ["charge", "email", "text", "text"])
 
 
-@pytest.mark.slow
 async def test_inconclusive_dry_run_starts_no_step(sqlite_url: str) -> None:
     releases = Releases(sqlite_url)
     await releases.deploy(order())
@@ -251,7 +247,6 @@ async def test_release_can_change_the_method_of_a_pending_refund(every_url: str,
     assert "It has compensated" in releases.explanation
 
 
-@pytest.mark.slow
 async def test_cleanup_before_a_compensation_does_not_let_a_fixed_handler_continue(sqlite_url: str) -> None:
     async def body(ctx: aj.DurableContext) -> None:
         try:

@@ -78,7 +78,6 @@ async def test_every_attempt_sees_the_result_after_a_round_trip(sqlite_url: str)
     assert seen == [[Approval(by="ada"), Approval(by="bob"), [1, 2], "awaited"]] * 2
 
 
-@pytest.mark.slow
 async def test_class_based_job_is_durable(sqlite_url: str) -> None:
     class Fulfill(aj.DurableJob[Approval, str]):
         name = "durable:class"
@@ -94,7 +93,6 @@ async def test_class_based_job_is_durable(sqlite_url: str) -> None:
         assert ((await handle.run()).result, done) == ("ada", ["ada"])
 
 
-@pytest.mark.slow
 async def test_plain_context_has_no_operations(sqlite_url: str) -> None:
     async def handler(ctx: aj.JobContext) -> list[str]:
         return [name for name in ("step", "step_sync", "sleep", "wait_for", "gather") if hasattr(ctx, name)]
@@ -102,7 +100,6 @@ async def test_plain_context_has_no_operations(sqlite_url: str) -> None:
     assert (await run_to_completion(sqlite_url, handler)).run.result == []
 
 
-@pytest.mark.slow
 async def test_names_that_differ_in_case_accent_or_padding_are_distinct(every_url: str) -> None:
     names = ["a", "A", "á", "a ", "a/b#2(c)", "😀" * 200]
 
@@ -115,7 +112,6 @@ async def test_names_that_differ_in_case_accent_or_padding_are_distinct(every_ur
     assert (finished.run.state, done, list(finished.steps)[:-1]) == ("succeeded", names, names)
 
 
-@pytest.mark.slow
 async def test_order_of_steps_can_change_between_attempts(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> dict[str, str]:
         results = {name: await ctx.step(f"mail {name}", do, name) for name in ("ab" if ctx.attempt == 1 else "cba")}
@@ -126,7 +122,6 @@ async def test_order_of_steps_can_change_between_attempts(sqlite_url: str) -> No
     assert (finished.run.result, done) == ({"a": "a", "b": "b", "c": "c"}, ["a", "b", "c"])
 
 
-@pytest.mark.slow
 async def test_scope_prefixes_names(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         for item in (1, 2):
@@ -160,7 +155,6 @@ async def test_now_and_uuid_are_stable_within_a_run(sqlite_url: str) -> None:
     assert len({*first[1:], *other_run[1:]}) == 4
 
 
-@pytest.mark.slow
 async def test_idempotency_key_is_the_same_for_every_try_of_a_step(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         async def pay() -> None:
@@ -174,7 +168,6 @@ async def test_idempotency_key_is_the_same_for_every_try_of_a_step(sqlite_url: s
     assert done == [deposit, deposit, balance, balance]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "message"),
     [
@@ -230,7 +223,6 @@ async def test_sync_steps_are_limited_only_by_the_concurrency_of_the_queue(sqlit
         assert sorted([await handle.result(TIMEOUT_SECONDS) for handle in handles]) == list(range(count))
 
 
-@pytest.mark.slow
 async def test_large_journal_logs_a_warning_and_is_then_refused(
     sqlite_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -266,7 +258,6 @@ async def test_release_can_remove_a_sleep_without_shortening_the_next(sqlite_url
     assert done == ["welcome"]
 
 
-@pytest.mark.slow
 async def test_renamed_step_runs_again_and_logs_a_warning(sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.step("greet" if ctx.attempt == 1 else "welcome", do, "greet")
@@ -316,7 +307,6 @@ async def helper(ctx: aj.DurableContext) -> None:
     await ctx.step("in a helper", Approval)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["constant", "order 7", "in a helper", "removed"])
 async def test_check_pending_finds_steps_however_they_are_named(sqlite_url: str, name: str) -> None:
     @aj.job("durable:job")
@@ -344,7 +334,6 @@ async def test_check_pending_finds_steps_however_they_are_named(sqlite_url: str,
 # Checkpoints and polling
 
 
-@pytest.mark.slow
 async def test_step_resumes_from_its_checkpoint(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> list[Any]:
         async def load(source: str) -> None:
@@ -361,7 +350,6 @@ async def test_step_resumes_from_its_checkpoint(every_url: str) -> None:
     assert [step.checkpoint for step in finished.steps.values()] == [None, None]
 
 
-@pytest.mark.slow
 async def test_snooze_repeats_the_step_without_counting_a_failure(every_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> str:
         async def poll() -> str:
@@ -382,7 +370,6 @@ async def test_snooze_repeats_the_step_without_counting_a_failure(every_url: str
 # Transactions
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("handler_does_io")
 @pytest.mark.parametrize("fails", ["before the commit", "after the commit"])
 async def test_record_step_in_makes_a_transaction_take_effect_once(every_url: str, fails: str) -> None:
@@ -443,7 +430,7 @@ async def test_transaction_replaces_only_a_pending_entry_or_its_own(every_url: s
             assert not await store.journal.save_in(second.fence, entry, tx)
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.usefixtures("handler_does_io")
 @pytest.mark.parametrize("ending", ["rollback", "savepoint rollback", "close"])
 async def test_record_step_in_without_a_commit_fails_the_try(every_url: str, ending: str) -> None:
@@ -562,7 +549,7 @@ async def test_run_with_a_journal_is_not_replaced(every_url: str) -> None:
 # Sleeps
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("form", ["date", "difference"])
 async def test_sleep_until_a_date(every_url: str, form: str) -> None:
     async def handler(ctx: aj.DurableContext) -> float:
@@ -575,7 +562,6 @@ async def test_sleep_until_a_date(every_url: str, form: str) -> None:
     assert list(finished.steps) == ["sleep(until)", "sleep(until)#2", "awake"]
 
 
-@pytest.mark.slow
 async def test_first_call_fixes_the_end_of_a_sleep(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         await ctx.sleep("pause", DAY if ctx.attempt == 1 else 30 * DAY)
@@ -606,7 +592,6 @@ async def test_sleep_does_not_count_toward_timeout_max_elapsed_or_expiry(every_u
     assert (finished.run.result, done.count("charge"), done.count("ship")) == ("ship", 1, 2)
 
 
-@pytest.mark.slow
 async def test_reschedule_ends_a_sleep(every_url: str) -> None:
     @aj.job("durable:job")
     async def job(ctx: aj.DurableContext) -> str:
@@ -657,7 +642,6 @@ async def test_probe_that_sleeps_after_a_successful_step_closes_the_breaker(sqli
     assert done.count("up") == 20
 
 
-@pytest.mark.slow
 async def test_status_tells_what_a_suspended_run_is_waiting_for(every_url: str) -> None:
     @aj.job("durable:job")
     async def job(ctx: aj.DurableContext, status: str) -> None:
@@ -679,7 +663,6 @@ async def test_status_tells_what_a_suspended_run_is_waiting_for(every_url: str) 
             assert (await runs.explain(handle.id)).status == statuses[handle.id] == status
 
 
-@pytest.mark.slow
 async def test_step_keeps_its_return_type_if_a_parameter_type_is_undefined(sqlite_url: str) -> None:
     class Calendar:
         """A type that is not among the globals, like one under `TYPE_CHECKING`."""
@@ -693,7 +676,6 @@ async def test_step_keeps_its_return_type_if_a_parameter_type_is_undefined(sqlit
     assert (await run_to_completion(sqlite_url, handler)).run.result == 2030
 
 
-@pytest.mark.slow
 async def test_metadata_of_a_return_type_does_not_change_the_recorded_form(sqlite_url: str) -> None:
     async def download() -> Base64Bytes:
         return b"not Base64"

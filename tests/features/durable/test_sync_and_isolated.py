@@ -50,7 +50,6 @@ async def until_awaiting_message(run_id: str) -> None:
     await becomes(is_awaiting)
 
 
-@pytest.mark.slow
 async def test_sync_handler_repeats_no_recorded_work(every_url: str, make_job: MakeJob, log: str) -> None:
     job = make_job(jobs.order)
     async with aj.Runtime(store=every_url, jobs=[job, jobs.mail]) as runtime:
@@ -74,7 +73,6 @@ async def test_branches_run_sync_steps_and_wait(sqlite_url: str, make_job: MakeJ
     assert sorted(read(log)) == ["a", "b", "b"]
 
 
-@pytest.mark.slow
 async def test_sync_handler_cannot_catch_a_refusal(sqlite_url: str, make_job: MakeJob, log: str) -> None:
     mistakes = {
         "name": "Include the item in the name",
@@ -94,7 +92,7 @@ async def test_sync_handler_cannot_catch_a_refusal(sqlite_url: str, make_job: Ma
     assert read(log) == ["before"] * len(mistakes)
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("until_when", "force", "effects"),
     [
@@ -132,7 +130,6 @@ async def test_shutdown_is_invisible_to_a_sync_handler(
     assert read(log) == ["create", *["use"] * uses, "publish", "delete"]
 
 
-@pytest.mark.slow
 async def test_errors_do_not_show_the_secrets_of_steps_and_messages(
     sqlite_url: str, make_job: MakeJob, log: str
 ) -> None:
@@ -155,7 +152,6 @@ async def test_timeout_of_a_sync_handler_applies_to_each_step(sqlite_url: str) -
     assert (finished.outcomes, "".join(done)) == (["succeeded"], "abcd")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["def", "async def"])
 async def test_thread_that_outlives_its_timeout_records_and_starts_nothing(
     sqlite_url: str, kind: str, monkeypatch: pytest.MonkeyPatch
@@ -241,14 +237,13 @@ async def test_crash_of_the_child_process_repeats_only_the_running_step(sqlite_u
     assert read(log) == ["create", "use", "use"]
 
 
-@pytest.mark.slow
 async def test_crash_of_the_child_process_uses_the_tries_of_its_step(sqlite_url: str, log: str) -> None:
     async with aj.Runtime(store=sqlite_url, jobs=[jobs.crash_in_every_try]):
         assert "status 3" in await (await jobs.crash_in_every_try.dispatch(log)).result(TIMEOUT_SECONDS)
     assert read(log) == ["render", "render", "refund"]
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 async def test_sync_handler_waits_for_any_message(sqlite_url: str, make_job: MakeJob) -> None:
     job = make_job(jobs.wait_for_decision)
     async with aj.Runtime(store=sqlite_url, jobs=[job]) as runtime:
@@ -278,7 +273,7 @@ async def test_clock_of_a_child_includes_the_time_since_the_claim(
         assert await handle.result(TIMEOUT_SECONDS) >= clock.now()
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 async def test_start_of_a_step_is_recorded_before_the_last_loss(sqlite_url: str, make_job: MakeJob, log: str) -> None:
     job = make_job(jobs.pause_in_second_step)
     runtime = aj.Runtime(store=sqlite_url, jobs=[job])

@@ -279,7 +279,7 @@ async def test_transaction_of_another_run_is_ignored(make_runtime: MakeRuntime, 
         await (await job.dispatch()).result(timeout=TIMEOUT_SECONDS)
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", ["engine", "connection", "session"])
 async def test_autocommit_has_no_transaction(every_url: str, kind: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:

@@ -367,7 +367,6 @@ async def test_invalid_values_are_rejected(monkeypatch: pytest.MonkeyPatch) -> N
     assert ctx.stream == [aj.types.StreamEntry(1, None, None)]
 
 
-@pytest.mark.slow
 async def test_thread_without_context_variables_is_rejected(make_runtime: MakeRuntime) -> None:
     @aj.job("streams:thread")
     async def threaded(ctx: aj.DurableContext) -> None:

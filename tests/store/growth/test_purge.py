@@ -56,7 +56,6 @@ async def keep_for_dependent(store: Store, run_ids: list[str]) -> None:
     await add_rows(store, dependencies, [{"depends_on_id": run_id} for run_id in run_ids], dependent_id=dependent)
 
 
-@pytest.mark.slow
 async def test_backlog_starves_no_other_kind_of_record(store: Store, clock: VirtualClock) -> None:
     await add_runs(store, 100)
     await add_batches(store, 1, members=100)
@@ -122,7 +121,6 @@ async def test_failing_sweep_stops_no_other(store: Store, monkeypatch: pytest.Mo
     assert await store.retention.overdue(KEEP_NOTHING) == AGE.total_seconds()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_in_batch", [False, True])
 async def test_long_streams_make_transactions_smaller(store: Store, is_in_batch: bool) -> None:
     in_batches = await add_batches(store, 1, members=1) if is_in_batch else [None]
@@ -143,7 +141,6 @@ async def test_other_records_are_deleted_in_bounded_transactions(store: Store, c
     assert await count_rows(store, backlog) == 0
 
 
-@pytest.mark.slow
 async def test_needed_runs_hide_no_newer_ones(store: Store, clock: VirtualClock) -> None:
     run_ids = await add_runs(store, 4 * WINDOW_FACTOR, finished_at=clock.now() - 2 * AGE)
     await keep_for_dependent(store, run_ids)
@@ -163,7 +160,6 @@ async def test_run_that_becomes_needed_outlives_its_half_deleted_batch(store: St
     assert (await count_rows(store, runs), await count_rows(store, batches)) == (2, 0)
 
 
-@pytest.mark.slow
 async def test_stateless_limit_keys_expire_after_an_hour(store: Store, clock: VirtualClock) -> None:
     await add_rows(store, limit_keys, [{"name": f"order={n}"} for n in range(130)], used_at=clock.now())
     await add_rows(store, limit_keys, [{"name": "rate", "state": "{}"}], used_at=clock.now())
@@ -173,7 +169,7 @@ async def test_stateless_limit_keys_expire_after_an_hour(store: Store, clock: Vi
         assert await count_rows(store, limit_keys) == left
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", ["run", "own retention", "batch"])
 async def test_doctor_reports_overdue_retention(client: aj.Runtime, store: Store, kind: str) -> None:
     if kind == "batch":
@@ -202,7 +198,6 @@ async def test_child_is_not_overdue_just_after_its_parent_has_finished(store: St
     assert await store.retention.overdue({RunState.SUCCEEDED: DAY}) > DAY
 
 
-@pytest.mark.slow
 async def test_worker_exports_overdue_retention(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Retention, "_delete_runs", time_out)
     measured = Measured()

@@ -40,7 +40,6 @@ def in_a_thread(ctx: aj.JobContext) -> list[tuple[str, str]]:
     return [_current_ids()]
 
 
-@pytest.mark.slow
 async def test_attempt_span_is_current_on_the_loop_and_in_a_thread(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, on_the_loop, in_a_thread):
         for run in (await on_the_loop.dispatch(), await in_a_thread.dispatch()):
@@ -75,7 +74,6 @@ async def test_handler_thread_sees_the_span_only_with_a_copied_context(traces: T
     assert plain == (inside if inherits else ("0" * 32, "0" * 16))
 
 
-@pytest.mark.slow
 async def test_attempt_does_not_inherit_the_startup_span(traces: Traces, sqlite_url: str) -> None:
     with traces.provider.get_tracer("app").start_as_current_span("startup"):
         async with traces.runtime(sqlite_url, on_the_loop):

@@ -65,7 +65,7 @@ def _clear_seen() -> None:
     SEEN.clear()
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("job", "is_parent", "links"),
     [
@@ -141,7 +141,6 @@ async def test_other_tracestate_members_are_kept_without_an_sdk(sqlite_url: str)
         assert (await runtime.store.runs.envelope(run.id)).tracestate == "actorjobs=link,vendor=1"
 
 
-@pytest.mark.slow
 async def test_explicit_traceparent_is_kept(traces: Traces, sqlite_url: str) -> None:
     envelope = pay.envelope(Order()).model_copy(update={"traceparent": TRACEPARENT, "tracestate": "vendor=1"})
     async with traces.runtime(sqlite_url, pay) as runtime:
@@ -174,7 +173,6 @@ async def test_only_other_vendors_tracestate_reaches_the_handler(traces: Traces,
     assert states == ["vendor=x"]
 
 
-@pytest.mark.slow
 async def test_baggage_is_propagated_unless_too_large(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, pay):
         for value, delay in (("gold", None), ("gold", 0.001), ("x" * 9000, None)):
@@ -185,7 +183,6 @@ async def test_baggage_is_propagated_unless_too_large(traces: Traces, sqlite_url
     assert [entries for _trace_id, entries in SEEN] == [{"plan": "gold"}, {"plan": "gold"}, {}]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("current", "expected"), [(None, "gold"), ("silver", "silver")])
 async def test_instrumented_request_keeps_its_span_and_gets_missing_baggage(
     traces: Traces, sqlite_url: str, current: str | None, expected: str

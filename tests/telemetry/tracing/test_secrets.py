@@ -45,7 +45,6 @@ async def test_query_credentials_are_redacted_in_spans_and_logs(
         assert SECRET not in output
 
 
-@pytest.mark.slow
 async def test_secret_fields_are_redacted_in_spans(
     traces: Traces, sqlite_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:

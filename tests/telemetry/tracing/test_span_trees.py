@@ -110,7 +110,6 @@ async def test_successful_run(traces: Traces, sqlite_url: str) -> None:
     )
 
 
-@pytest.mark.slow
 async def test_span_attributes_describe_the_run(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         run = await mail.dispatch(Mail(), tenant="acme", priority=7)
@@ -171,7 +170,6 @@ async def test_two_retries(traces: Traces, sqlite_url: str) -> None:
     assert "in flaky" in str(attributes["exception.stacktrace"])
 
 
-@pytest.mark.slow
 async def test_steps(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, stepwise):
         run = await stepwise.dispatch(Mail())
@@ -202,7 +200,6 @@ async def test_dead_letter(traces: Traces, sqlite_url: str) -> None:
     ]
 
 
-@pytest.mark.slow
 async def test_cancellation_is_not_an_error(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, sleepy) as runtime:
         run = await sleepy.dispatch(Mail())
@@ -232,7 +229,6 @@ async def test_timeout_is_an_error(traces: Traces, sqlite_url: str) -> None:
     ]
 
 
-@pytest.mark.slow
 async def test_snooze_is_not_an_error(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, waiting):
         run = await waiting.dispatch(Mail())
@@ -258,7 +254,6 @@ async def test_suspended_attempt_has_no_retry_delay(traces: Traces, sqlite_url: 
     assert "actorjobs.retry.delay_s" not in attributes
 
 
-@pytest.mark.slow
 async def test_delayed_run_starts_a_new_trace(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         run = await mail.dispatch(Mail(), delay=0.01)
@@ -274,7 +269,6 @@ async def test_delayed_run_starts_a_new_trace(traces: Traces, sqlite_url: str) -
     assert attempt.trace_id not in stored.traceparent
 
 
-@pytest.mark.slow
 async def test_dispatch_many(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         handles = await runtime.dispatch_many([mail.envelope(Mail()), mail.envelope(Mail())])
@@ -312,7 +306,6 @@ async def test_tracing_error_in_dispatch_many_leaves_no_span_open(
     assert [span.name for span in traces.spans] == ["create mail"]
 
 
-@pytest.mark.slow
 async def test_large_dispatch_many_starts_a_trace_per_run(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         with traces.provider.get_tracer("app").start_as_current_span("import"):

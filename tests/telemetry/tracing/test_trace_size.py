@@ -54,7 +54,7 @@ async def test_only_the_statements_of_the_application_are_instrumented(
     assert instrumented == ["SELECT 41", "SELECT 42"]
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("snoozes", [True, False])
 async def test_endless_snoozes_start_linked_traces_but_retries_do_not(
     traces: Traces, sqlite_url: str, snoozes: bool
@@ -73,7 +73,6 @@ async def test_endless_snoozes_start_linked_traces_but_retries_do_not(
     assert all(span.links for span in spans)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("cycle", "largest"), [(1, 1), (2, MAX_DEPTH + 1)])
 async def test_jobs_that_dispatch_each_other_forever_start_new_traces(
     traces: Traces, sqlite_url: str, cycle: int, largest: int

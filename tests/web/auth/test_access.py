@@ -23,7 +23,6 @@ HTMX = "a0abb04f2f45a1f89d1d4844023245537e5e6014c87b144553e0607b4cc32130"
 """The SHA-256 digest of dist/htmx.min.js in htmx.org 4.0.1 on npm."""
 
 
-@pytest.mark.slow
 async def test_unauthenticated_requests_get_the_sign_in_page(shop: Shop) -> None:
     del shop.browser.headers["authorization"]
     for path in ("/", "/runs", "/live", "/audit"):
@@ -71,7 +70,6 @@ async def test_viewer_sees_no_payloads_and_changes_nothing(shop: Shop) -> None:
     assert (body["payload"], error["name"], error["message"], error["stack"]) == (None, "ValueError", "", "")
 
 
-@pytest.mark.slow
 async def test_tenant_user_sees_only_the_runs_of_that_tenant(shop: Shop) -> None:
     visible = await shop.finished_run(1, tenant="acme")
     other = await shop.finished_run(2, tenant="other")
@@ -125,7 +123,6 @@ async def test_blocked_run_does_not_name_a_dependency_of_another_tenant(shop: Sh
             assert ("blocked" in text, other.id in text) == (True, sees_all)
 
 
-@pytest.mark.slow
 async def test_cross_origin_requests_are_rejected(shop: Shop) -> None:
     run = await order.dispatch(Order(id=1), delay=60)
     for headers in ({"sec-fetch-site": "cross-site"}, {"sec-fetch-site": "same-site"}, {"origin": "https://evil.test"}):

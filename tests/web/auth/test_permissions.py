@@ -149,7 +149,6 @@ async def test_revealing_secrets_is_explicit_and_audited(shop: Shop, users: User
     assert SECRET not in (await admin.post(f"/runs/{run.id}/reveal", 503)).text
 
 
-@pytest.mark.slow
 async def test_api_dispatches_and_changes_are_audited_once(shop: Shop) -> None:
     body = {"job": "shop:order", "payload": {"id": 3, "email": "ada@example.org"}, "delay": 3600}
     for _ in range(2):
@@ -242,7 +241,6 @@ async def test_nothing_outside_the_scope_is_visible_or_changed(runs_url: str, ki
         assert [run.id for run in await runtime.runs.list()] == [other.id]
 
 
-@pytest.mark.slow
 async def test_schedules_show_their_tenant_and_are_deleted_within_the_scope(runs_url: str) -> None:
     declared = aj.Schedule("declared", job=order.envelope(Order(id=1), tenant="acme"), cron="@yearly")
     async with aj.Runtime(store=runs_url, jobs=[order], schedules=[declared], grace=0) as runtime:
@@ -266,7 +264,6 @@ async def test_schedules_show_their_tenant_and_are_deleted_within_the_scope(runs
         assert (entry.principal, entry.via, entry.target, entry.tenant) == ("eve", "api", "schedule daily:acme", "acme")
 
 
-@pytest.mark.slow
 async def test_live_updates_reveal_nothing_about_other_runs(
     shop: Shop, users: Users, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -320,14 +317,12 @@ async def test_queue_scope_gives_no_access_to_other_jobs_or_runs(runs_url: str) 
         assert [entry.target for entry in await runtime.audit.list()] == [f"run {run.id} of pay:out"]
 
 
-@pytest.mark.slow
 async def test_empty_scope_contains_no_runs(shop: Shop, users: Users) -> None:
     run = await shop.finished_run(1, tenant="acme")
     assert run.id not in await users.switch(tenants=[]).text("/runs")
     await users.shop.text(f"/runs/{run.id}", 404)
 
 
-@pytest.mark.slow
 async def test_search_never_widens_a_job_scope(sqlite_url: str) -> None:
     async def handler(order: int) -> None: ...
 
@@ -355,7 +350,6 @@ async def test_search_never_widens_a_job_scope(sqlite_url: str) -> None:
             assert (await users.request("POST", "/api/v1/bulk", bulk)).json() == {"matched": len(expected), "notes": []}
 
 
-@pytest.mark.slow
 async def test_background_operation_records_the_user_in_the_history(shop: Shop, users: Users) -> None:
     run = await approve.options(delay=3600).dispatch()
     await users.request("POST", "/runs/bulk", {"action": "cancel", "id": run.id})

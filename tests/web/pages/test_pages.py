@@ -110,14 +110,12 @@ async def test_run_page_collapses_older_errors_and_events(shop: Shop) -> None:
     assert all(f'id="attempt-{number}"' in text for number in range(1, 15))
 
 
-@pytest.mark.slow
 async def test_small_batch_gets_a_small_chart(shop: Shop) -> None:
     async with shop.runtime.batch("letters") as batch:
         await batch.dispatch(order, Order(id=1))
     assert 'viewBox="0 0 357 9"' in await shop.text(f"/batches/{batch.id}")
 
 
-@pytest.mark.slow
 async def test_nested_batches_link_to_each_other(shop: Shop) -> None:
     async with shop.runtime.batch("letters") as outer:
         await outer.dispatch(order, Order(id=1))
@@ -264,7 +262,7 @@ async def test_text_search_counts_runs_if_all_fit_on_the_page(shop: Shop) -> Non
     assert states == "All2deadletter1succeeded1"
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("query", "expected"),
     [
@@ -443,7 +441,6 @@ async def test_large_payloads_and_unusual_searches_are_fast(shop: Shop) -> None:
     assert "at most 4,000 characters" in await shop.text("/runs", 422, q="token" * 1000)
 
 
-@pytest.mark.slow
 async def test_double_click_does_not_replay_twice(shop: Shop) -> None:
     run = await shop.finished_run(-1)
     await shop.post(f"/runs/{run.id}/replay")
@@ -456,7 +453,6 @@ async def test_double_click_does_not_replay_twice(shop: Shop) -> None:
     assert len(await shop.runtime.runs.list()) == 2
 
 
-@pytest.mark.slow
 async def test_operation_is_audited_at_its_start_and_can_be_stopped(shop: Shop) -> None:
     for number in range(9):
         await order.dispatch(Order(id=number), delay=60)
@@ -581,7 +577,6 @@ async def test_dead_worker_is_inactive_before_it_is_declared_dead(tmp_path: Path
         assert "No worker is consuming queue slow" in (await browser.get("/")).text
 
 
-@pytest.mark.slow
 async def test_open_pages_are_notified_of_changes(shop: Shop) -> None:
     events = ChangeFeed(shop.runtime, list).stream()  # A test client would buffer the response.
     assert b"connected" in await anext(events)

@@ -77,7 +77,6 @@ class TestSimulation:
         for point in range(1, Simulation(program, {}).run()):
             Simulation(program, {point: first, point + 1: Interruption.CANCEL}).run()
 
-    @pytest.mark.slow
     @given(st.randoms(use_true_random=False), st.lists(st.sampled_from(Interruption), min_size=2, max_size=2))
     def test_two_interruptions(self, rng: Random, interruptions: list[Interruption]) -> None:
         interrupt_repeatedly(rng, interruptions)
