@@ -32,13 +32,13 @@ async def runtime(sqlite_url: str) -> AsyncGenerator[aj.Runtime]:
                 async with runtime.batch("orders", then=report) as batch:
                     await batch.dispatch(ship)
                 await runtime.schedules.put(aj.Schedule(f"{tenant}-daily", job=report, cron="0 7 * * *"))
-                await runtime.runs.send(aj.RunKey(ship, "order-7"), "paid", tenant)
+                await runtime.runs.send(ship.key("order-7"), "paid", tenant)
         yield runtime
 
 
 async def test_export_includes_the_messages_for_future_runs(runtime: aj.Runtime) -> None:
     *runs, message = [record async for record in get_admin(runtime).tenants.export("acme")]
-    assert len(runs) == (await runtime.runs.counts(tenant="acme")).total > 0
+    assert len(runs) == len((await runtime.runs.list(tenant="acme")).runs) > 0
     assert (message["job"], message["run_key"], message["message"].value) == ("orders:ship", "order-7", "acme")
 
 
