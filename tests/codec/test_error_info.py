@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from actorjobs import _codec as codec
 from actorjobs._codec import clip, truncate_error
+from actorjobs._codec.error_info import clear_frames, walk_exceptions
 from actorjobs._codec.redaction import REDACTED, Redactor
 from actorjobs._codec.size_limits import SizeLimits
 from actorjobs._model.run import ErrorInfo
@@ -269,6 +270,28 @@ def test_clip_never_exceeds_its_limit(text: str, limit: int, keep_end: bool) -> 
     clipped = clip(text * 7, limit, keep_end=keep_end)
     assert len(clipped.encode()) <= limit
     assert "\x00" not in clipped
+
+
+def test_clip_keeps_as_much_as_fits() -> None:
+    text = "abc" + "-" * 35 + "xyz"
+    assert clip(text, 41) == text
+    assert clip(text, 34) == "abc\n[truncated from 41 characters]"
+    assert clip(text, 34, keep_end=True) == "[truncated from 41 characters]\nxyz"
+    assert clip(text, 4, keep_end=True) == "[tru"
+
+
+def test_linked_exceptions_are_walked_once_and_release_their_variables() -> None:
+    cause, context, member = (caught(lambda: sink(0)) for _ in range(3))
+    group = BaseExceptionGroup("group", [member, cause])
+    group.__cause__, group.__context__, member.__cause__ = cause, context, group
+    assert list(walk_exceptions(group)) == [group, cause, context, member]
+    frame = member.__traceback__.tb_next.tb_next.tb_frame
+    try:
+        raise context
+    except ValueError:
+        clear_frames(group)
+    assert [error.__traceback__ is None for error in (cause, member, context)] == [True, True, False]
+    assert (frame.f_code.co_name, dict(frame.f_locals)) == ("sink", {})
 
 
 def test_stored_error_round_trips() -> None:

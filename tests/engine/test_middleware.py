@@ -85,7 +85,6 @@ async def test_tenant_can_access_only_its_own_runs(make_runtime: MakeRuntime) ->
         assert {access.action for access in policy.requests} >= {"enqueue", "read", "cancel", "replay", "retry"}
 
 
-@pytest.mark.slow
 async def test_run_cannot_be_accessed_through_another_run(make_runtime: MakeRuntime) -> None:
     """Dependencies, replays, filtered pages and error groups could all leak a run."""
     async with make_runtime(double, policy=aj.TenantIsolation()) as runtime:

@@ -204,6 +204,9 @@ def test_tokens_are_read_from_a_file(tmp_path: Path) -> None:
         '[ann]\ntoken = "short"\n': "at least 16",
         '[ann]\ntoken = "0123456789abcdef"\npermissions = ["fly"]\n': "Unknown permission 'fly'",
         '[ann]\ntoken = "0123456789abcdef"\ntennant = "acme"\n': "Unknown key 'tennant'",
+        '[a]\ntoken = "0123456789abcdef"\n[b]\ntoken = "0123456789abcdef"\n': "have the same token",
+        '[ann]\ntoken = "0123456789abcde"\n': "at least 16",
+        '[ann]\ntoken = "0123456789abcdef"\nrole = "boss"\n': r"Invalid user \[ann\]",
         "[ann]\n": "Cannot read tokens",
         "nonsense": "Cannot read tokens",
     }.items():

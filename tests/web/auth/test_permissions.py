@@ -293,6 +293,9 @@ async def test_live_updates_reveal_nothing_about_other_runs(
         ({"tenants": "acme"}, "list of exact names"),
         ({"tenants": [None]}, "a string, an integer, or a UUID"),
         ({"jobs": ["mail*"]}, "list of exact names"),
+        ({"queues": [""]}, "list of exact names"),
+        ({"queues": [7]}, "list of exact names"),
+        ({"name": 7}, "name must be a non-empty string"),
         ({"name": ""}, "name must be a non-empty string"),
     ],
 )

@@ -115,6 +115,53 @@ BODIES = {
         for other in items:
             other.step("not a context", work)
     """,
+    "loops that may end early": """
+        for item in items:
+            await ctx.step("both branches leave", work)
+            if item:
+                break
+            else:
+                with contextlib.nullcontext():
+                    raise Declined
+        for item in items:
+            await ctx.step("the try statement leaves", work)
+            try:
+                await work()
+            except Declined:
+                break
+            else:
+                return
+        for item in items:
+            await ctx.step("a", work)  # !'a'
+            try:
+                return await work()
+            except Declined:
+                await ctx.step("in a handler", work)
+        for item in items:
+            item and await ctx.step("conditional", work)
+            await ctx.step("b", work) or work()  # !'b'
+            lambda: ctx.step("deferred", work)
+            [await ctx.step("filtered", work) for other in items if other]
+            with lock, contextlib.nullcontext():
+                await ctx.step("locked", work)  # !'locked'
+            for other in await ctx.step("c", work):  # !'c'
+                pass
+    """,
+    "collections of operations": """
+        await asyncio.wait([work(), ctx.step("a", work)])  # !ctx.gather(
+        await asyncio.gather(*[ctx.dispatch(__name__, handler) for item in items])  # !ctx.gather(
+        await asyncio.gather(ctx.step_sync("b", work), ctx.dispatch(*items), ctx.dispatch(job=handler))
+        await asyncio.gather(ctx.dispatch(f"child {items}", handler))  # !ctx.gather(
+        replaced = ctx.step("c", work)
+        replaced = work()
+        await asyncio.gather(replaced, items)
+        async with ctx.branches():
+            await asyncio.gather(ctx.step("d", work))
+        await asyncio.shield(ctx.step("e", work))  # !ctx.gather(
+        async with asyncio.timeout(5):
+            async def later():
+                await ctx.step("f", work)
+    """,
     "scopes": """
         with ctx.scope(len(items)):
             for item in items:
@@ -183,6 +230,8 @@ BODIES = {
     "except clauses": """
         try:
             result = await ctx.step("a", work, items, flag=True)
+            with ctx.scope("inner"):
+                annotated: int = await ctx.step("annotated", lambda: work(items[0]))
             await ctx.sleep("pause", 1)
         except Declined:  # !error.matches(Declined)
             pass
@@ -334,6 +383,40 @@ KEY_BODIES = {
         key = ctx.uuid("key")
         await ctx.step("replaced", work, key)
     """,
+    "containers and branches": """
+        key, plain, nested, other = ctx.idempotency_key, [], {}, []
+        nested["a"].headers["b"] = key
+        await ctx.step("a", work, nested)  # !
+        plain.append(1), plain.count(key)
+        plain[0] = 1
+        [plain for plain in [key]]
+        await ctx.step("b", work, plain)
+        await ctx.step("c", work, [part for part in key])  # !
+        [item for item in items if await ctx.step(f"filter {item}", work, key)]  # !
+        try:
+            tried = key
+        except Declined:
+            caught = key
+        finally:
+            await ctx.step("d", work, tried)  # !
+        await ctx.step("e", work, caught)  # !
+        for item in items:
+            key = None
+        else:
+            other = key
+        await ctx.step("f", work, other)  # !
+        match items:
+            case []:
+                other = None
+        if await ctx.step("g", work, other):  # !
+            await ctx.step("h", lambda a, *, b=other: None)  # !
+        def inner(first, second):
+            ctx.step_sync("i", work, first)
+            ctx.step_sync("j", work, second)  # !
+        inner(1, second=other)
+        def other(): ...
+        await ctx.step("k", work, other.__name__)
+    """,
     "closures": """
         async def captures():
             await work(key)
@@ -439,6 +522,28 @@ def test_warns_about_exactly_the_steps_that_receive_the_runs_key(run_lint: Lint,
     assert_marked_lines(code, warnings)
 
 
+def test_warns_about_plain_steps_before_an_error_is_raised_again(run_lint: Lint) -> None:
+    body = """
+        async def undo():
+            await ctx.step("in a helper", work)  # !ctx.compensate(
+            await undo()
+        try:
+            await work()
+        except KeyError:
+            await ctx.step("fallback", work)
+        except Exception:
+            await ctx.step("ignored", work)  # actorjobs: ignore
+            await ctx.compensate("compensation", work)
+            await ctx.options(shield=True).step("shielded", work)
+            await ctx.options(shield=False, timeout=1).step("plain", work)  # !ctx.compensate(
+            await ctx.dispatch("child", handler, [])  # !ctx.compensate(
+            await undo()
+            raise
+    """
+    code = HEADER + as_handler(body)
+    assert_marked_lines(code, run_lint(code).warnings)
+
+
 def test_mistake_in_a_helper_is_reported_in_its_file(run_lint: Lint) -> None:
     [violation] = run_lint(HEADER + as_handler("\nfor item in items:\n    await helpers.charge(item, ctx)")).violations
     assert (Path(violation.path).name, violation.line) == ("helpers.py", 2)
@@ -447,3 +552,8 @@ def test_mistake_in_a_helper_is_reported_in_its_file(run_lint: Lint) -> None:
 def test_handler_without_source_is_skipped(run_lint: Lint) -> None:
     hidden = as_handler("\nfor item in items:\n    await ctx.step('a', work, ctx.idempotency_key)")
     assert run_lint(f"{HEADER}exec({hidden!r})") == ([], [])
+
+
+def test_failed_key_analysis_reports_nothing(run_lint: Lint, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("actorjobs._jobs.durable.analysis.lint.find_steps_with_run_key", lambda _handler: 1 / 0)
+    assert run_lint(HEADER + KEY_SAMPLES["arguments"]) == ([], [])
