@@ -294,6 +294,19 @@ def test_linked_exceptions_are_walked_once_and_release_their_variables() -> None
     assert (frame.f_code.co_name, dict(frame.f_locals)) == ("sink", {})
 
 
+def test_clearing_frames_leaves_a_suspended_generator_open() -> None:
+    def generate() -> Any:
+        try:
+            raise ValueError
+        except ValueError as error:
+            yield error
+        yield "resumed"
+
+    generator = generate()
+    clear_frames(next(generator))
+    assert next(generator) == "resumed"
+
+
 def test_stored_error_round_trips() -> None:
     info = truncate_error(caught(lambda: fail(ValueError("é\x00"))))
     assert codec.decode_error(codec.encode_error(info)) == info

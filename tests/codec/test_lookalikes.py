@@ -11,7 +11,7 @@ from pydantic import Discriminator, Field
 from actorjobs._codec.lookalikes import find_ambiguity, find_misreading
 
 Refund = make_dataclass("Refund", [("id", int)])
-Twin = make_dataclass("Twin", [("id", int)])
+Same = make_dataclass("Same", [("id", int)])
 Text = make_dataclass("Text", [("id", str)])
 Lenient = make_dataclass("Lenient", [("id", int), ("cents", int, 0), ("tags", list, field(default_factory=list))])
 Renamed = make_dataclass("Renamed", [], bases=(Refund,))
@@ -21,11 +21,11 @@ Partial = make_dataclass("Partial", [("cents", int)], bases=(Renamed,))
 @pytest.mark.parametrize(
     ("written", "read", "received"),
     [
-        (Refund, Text | Twin | Refund, "Twin"),
+        (Refund, Text | Same | Refund, "Same"),
         (Refund, Annotated[Lenient | Refund, "note"], "Lenient"),
         (Partial, Text | tuple[Refund, ...], "Refund"),
-        *((Refund, read, None) for read in (Refund | Twin, Partial | Refund, tuple[Twin, Refund], Twin)),
-        *((Refund, Annotated[Twin | Refund, tag], None) for tag in (Discriminator("id"), Field(discriminator="id"))),
+        *((Refund, read, None) for read in (Refund | Same, Partial | Refund, tuple[Same, Refund], Same)),
+        *((Refund, Annotated[Same | Refund, tag], None) for tag in (Discriminator("id"), Field(discriminator="id"))),
         (Renamed, Refund, None),
         (Lenient, Refund | Lenient, None),
     ],

@@ -162,6 +162,7 @@ def test_batch_span_links_to_each_run(tracer: Tracer, traces: Traces, count: int
     assert not any("queue-" in str(value) for value in sending.attributes.values())
     assert list_links(sending) == [("creation", envelope.traceparent) for envelope in stored]
     assert {envelope.tracestate for envelope in stored} == {state}
+    assert propagation.inject_context() is None
 
 
 @pytest.mark.parametrize(("actor", "is_backdated"), [("actor", False), (None, True)])
@@ -178,7 +179,10 @@ def test_only_a_lost_attempt_is_backdated(tracer: Tracer, actor: str | None, is_
 def test_chunk_starts_its_own_trace(tracer: Tracer, traces: Traces, failed: bool, status: StatusCode) -> None:
     member = tracer.attempt(make_claim(), actor="actor")
     with propagation.within_trace_of({"traceparent": EARLIER}):
-        tracer.chunk(make_claim(), [member]).end_call(failed=failed)
+        call = tracer.chunk(make_claim(), [member])
+    call.enter(variables := Context())
+    assert variables.run(propagation.inject_context) == {"traceparent": call.traceparent, "actorjobs-lineage": "0 mail"}
+    call.end_call(failed=failed)
     [span] = traces.spans
     assert (span.parent, span.status.status_code) == (None, status)
     assert span.attributes[names.MESSAGING_BATCH_MESSAGE_COUNT] == 1
