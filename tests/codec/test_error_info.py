@@ -283,7 +283,9 @@ def test_clip_keeps_as_much_as_fits() -> None:
 def test_linked_exceptions_are_walked_once_and_release_their_variables() -> None:
     cause, context, member = (caught(lambda: sink(0)) for _ in range(3))
     group = BaseExceptionGroup("group", [member, cause])
-    group.__cause__, group.__context__, member.__cause__ = cause, context, group
+    group.__cause__ = cause
+    group.__context__ = context
+    member.__cause__ = group
     assert list(walk_exceptions(group)) == [group, cause, context, member]
     frame = member.__traceback__.tb_next.tb_next.tb_frame
     try:

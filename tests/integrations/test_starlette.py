@@ -37,7 +37,8 @@ async def test_only_the_application_sees_the_tenant(kind: str, tenant: int | Non
     [("http", "", {"status": 400}), ("http", HTTPException(403), {"status": 403}), ("websocket", "", {"code": 1008})],
 )
 async def test_rejected_request_never_reaches_the_application(kind: str, outcome: Any, expected: Any) -> None:
-    app, send = AsyncMock(), AsyncMock()
+    app = AsyncMock()
+    send = AsyncMock()
     await TenantMiddleware(app, Mock(side_effect=[outcome]))({"type": kind}, AsyncMock(), send)
     assert expected.items() <= send.await_args_list[0].args[0].items()
     app.assert_not_called()

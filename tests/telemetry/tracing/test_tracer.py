@@ -180,7 +180,8 @@ def test_chunk_starts_its_own_trace(tracer: Tracer, traces: Traces, failed: bool
     member = tracer.attempt(make_claim(), actor="actor")
     with propagation.within_trace_of({"traceparent": EARLIER}):
         call = tracer.chunk(make_claim(), [member])
-    call.enter(variables := Context())
+    variables = Context()
+    call.enter(variables)
     assert variables.run(propagation.inject_context) == {"traceparent": call.traceparent, "actorjobs-lineage": "0 mail"}
     call.end_call(failed=failed)
     [span] = traces.spans

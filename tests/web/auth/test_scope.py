@@ -25,11 +25,9 @@ def test_scope_allows_only_what_can_be_filtered(
 ) -> None:
     scope = Scope.of(**dimensions)
     assert list(filter(scope.allows_path, ["/runs/7", "/queues", "/audit"])) == paths
-    assert (list(filter(scope.has_queue, "ab")), scope.tenant, scope.is_unrestricted) == (
-        queues,
-        tenant,
-        not dimensions,
-    )
+    assert list(filter(scope.has_queue, ["a", "b"])) == queues
+    assert scope.tenant == tenant
+    assert scope.is_unrestricted == (not dimensions)
 
 
 @pytest.mark.parametrize(("dimension", "criterion"), [("queues", "queue"), ("tenants", "tenant")])

@@ -71,9 +71,8 @@ def test_step_type_is_the_return_type_of_its_function() -> None:
 def test_message_type_comes_from_the_wait_or_the_declaration(job: Any, expected: dict[str, Any]) -> None:
     types = StepTypes(get_definition(job))
     for source, kind in expected.items():
-        assert [codec.annotation for codec in types.find_codecs(make_record(kind=StepKind.WAIT, source=source))] == [
-            kind
-        ]
+        [codec] = types.find_codecs(make_record(kind=StepKind.WAIT, source=source))
+        assert codec.annotation == kind
 
 
 def test_record_is_incompatible_only_if_no_type_decodes_it() -> None:
