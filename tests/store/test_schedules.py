@@ -47,12 +47,12 @@ async def test_schedule_reports_its_definition_and_last_tick(store: Store, clock
 
 
 async def test_schedules_of_other_namespaces_are_untouched(store: Store, foreign: Store, clock: VirtualClock) -> None:
-    await put(foreign, schedule("a"), schedule("b"), is_declared=True)
+    await put(foreign, schedule("a"), schedule("b", job=envelope(tenant="acme")))
     await clock.advance(61)
     before = await foreign.schedules.list()
     assert (await store.schedules.due(), await store.schedules.overdue()) == (DueSchedules(names={}), {})
     assert not (await store.schedules.tick(["a"]))[0].runs
-    await put(store, schedule("b"), schedule("a"), is_declared=True)
+    await put(store, schedule("b"), schedule("a"))
     assert await list_names(store) == ["a", "b"]
     await store.schedules.pause("b", None)
     await store.schedules.delete("a")
