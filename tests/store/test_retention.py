@@ -30,11 +30,6 @@ from tests.store.support import end_with_journal, execute, fetch, read_last_even
 DAILY = {"by": None, "while_": "active", "period": 86400.0, "on_conflict": "return", "max_wait": None}
 
 
-@pytest.fixture
-def every_url(sqlite_url: str) -> str:
-    return sqlite_url
-
-
 async def finish_batch(store: Store, *members: dict[str, object]) -> tuple[str, list[str]]:
     """Create a succeeded batch with a run for each set of fields, and return their IDs."""
     batch = await store.batches.open(run_id(), "import")

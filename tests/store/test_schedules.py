@@ -18,11 +18,6 @@ from tests.store.conformance.support import JOB, QUEUE, create_run_in, envelope,
 from tests.store.databases import write_schedule
 
 
-@pytest.fixture
-def every_url(sqlite_url: str) -> str:
-    return sqlite_url
-
-
 async def list_names(store: Store) -> Sequence[str]:
     return [info.name for info in await store.schedules.list()]
 

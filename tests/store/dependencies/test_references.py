@@ -11,11 +11,6 @@ from tests.store.conformance.features.dependencies import after
 from tests.store.conformance.support import claim_new_run, create_run_in, end, envelope, insert_runs, run_id, take
 
 
-@pytest.fixture
-def every_url(sqlite_url: str) -> str:
-    return sqlite_url
-
-
 async def list_dependencies(store: Store, dependent: str) -> list[str]:
     return [dependency.id for dependency in (await store.runs.envelope(dependent)).after]
 
