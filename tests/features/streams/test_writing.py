@@ -296,7 +296,6 @@ async def test_lost_response(every_url: str, monkeypatch: pytest.MonkeyPatch, me
         assert (await read(run), (await run.run()).failures, faults) == ("abc", 1, [])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("job", [plain, durable])
 async def test_run_fails_if_its_values_cannot_be_stored(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, job: Any

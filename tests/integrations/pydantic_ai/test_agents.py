@@ -180,7 +180,7 @@ async def test_fallback_follows_the_last_try(sqlite_url: str) -> None:
     assert (finished.run.result, done) == ("spare", ["model 0"] * 3)
 
 
-@pytest.mark.slow
+@pytest.mark.slow_variants
 @both_kinds
 @pytest.mark.parametrize("prompt", ["refund", "a b"])
 async def test_cancellation_stops_the_agent(sqlite_url: str, kind: str, prompt: str) -> None:
@@ -207,7 +207,6 @@ async def test_handler_compensates_for_a_canceled_agent(sqlite_url: str) -> None
     assert (finished.run.state, done) == ("canceled", ["model 0", "ask refund", "undo"])
 
 
-@pytest.mark.slow
 async def test_failed_tool_does_not_hide_the_cancellation_of_another(sqlite_url: str) -> None:
     errors = {"a": aj.Fail("broken"), "b": aj.Snooze(2 * DAY)}
 
