@@ -22,10 +22,10 @@ def build_backend(clock: VirtualClock, *entries: Entry, lost_attempts: int = 0) 
     attempt = Mock(advanced=set(), **{"claim.lost_attempts": lost_attempts, "ctx.cancel_reason": None})
     attempt.slot.needs_restart = attempt.call.is_done = attempt.call.debugger.has_paused = False
     attempt.call.start_timer = clock.call_later
-    writer = AsyncMock(**{"loads.put.return_value": Snapshot(list(entries), {})})
+    writer = AsyncMock(resolver=Mock(), **{"loads.put.return_value": Snapshot(list(entries), {})})
     writer.reloads.put.side_effect = lambda item: item[1]
     writer.waits.put.side_effect = lambda item: WaitResult(item[1].entry)
-    backend = StoredJournal(attempt, Mock(clock=clock), writer)
+    backend = StoredJournal(attempt, Mock(clock=clock, guard=Mock(is_enabled=False)), writer)
     backend.journal = Mock(**{"options.timeout": 10, "gate.is_interrupted": False})
     return backend, Mock(attempt=attempt, writer=writer)
 
@@ -78,3 +78,21 @@ async def test_progress_after_a_loss_is_measured_against_the_loaded_journal(
         await backend.reload(entry)
         await backend.wait(Wait(entry, (), (), is_new=True, is_due=False, is_cancelable=True))
     assert [(call.args[2], call.kwargs["is_new"]) for call in record.await_args_list] == [(source, is_new)] * 3
+
+
+async def test_nothing_times_out_in_a_debugger_or_after_the_gate_has_closed(clock: VirtualClock) -> None:
+    backend, worker = build_backend(clock)
+    worker.attempt.call.debugger.has_paused = backend.journal.gate.is_interrupted = True
+    backend.start()
+    await clock.advance(100)
+    backend.watch(1, expire := Mock())
+    await clock.advance(1)
+    assert not (worker.attempt.cancel.called)
+    assert not (expire.called)
+
+
+async def test_only_a_pending_wait_checks_its_runs_again(clock: VirtualClock) -> None:
+    backend, worker = build_backend(clock)
+    for entry, runs in ((DONE, ("finished",)), (RUNNING, ()), (RUNNING, ("running",))):
+        await backend.wait(Wait(entry, (), runs, is_new=True, is_due=False, is_cancelable=True))
+    worker.writer.resolver.schedule_check.assert_called_once_with(("running",))

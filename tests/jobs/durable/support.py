@@ -85,6 +85,9 @@ class Attempt(MemoryJournal):
             result = error
         return self.journal.conclude(result)
 
+    def deliver(self, name: str, text: str) -> None:
+        self._inbox[name].append(text)
+
     async def effect(self, name: str) -> str:
         self.effects.append(name)
         return name

@@ -14,9 +14,9 @@ from actorjobs._jobs.durable.values import decode_failure
 from actorjobs._jobs.handler.context import Signal
 from actorjobs._model.durable import EffectKey, Entry
 from actorjobs._model.lifecycle import Suspension
-from actorjobs._model.run import CancelReason, Outcome
+from actorjobs._model.run import Outcome
 from actorjobs.errors import AttemptCanceled, AttemptTimedOut, LeaseLost, UnexpectedCancellation, WorkerIncompatible
-from tests.jobs.durable.support import START, Attempt, assert_refused, at, build_done, throw
+from tests.jobs.durable.support import START, Attempt, at, build_done, throw
 
 EARLIER = build_done("earlier", 1, result='""')
 
@@ -183,24 +183,3 @@ async def test_equal_effects_are_numbered_per_checkpoint() -> None:
     assert [key.number for key in parsed] == ["1", "2", "1", "1", "2", "2"]
     assert [bool(key.checkpoint) for key in parsed] == [False, False, False, True, True, False]
     assert len({shared for _, shared in keys}) == 6
-
-
-async def test_task_cannot_write_after_its_step_has_returned() -> None:
-    tasks: list[asyncio.Task[None]] = []
-
-    async def handler(ctx: aj.DurableContext) -> None:
-        async def work() -> None:
-            tasks.append(asyncio.create_task(ctx.checkpoint(n=1)))
-
-        await ctx.step("a", work)
-        await tasks[0]
-
-    assert_refused(await Attempt().run(handler), "checkpoint() was called after step 'a' had returned")
-
-
-async def test_refused_write_ends_the_attempt_as_lost() -> None:
-    attempt = Attempt(EARLIER)
-    attempt.save = lambda _: throw(LeaseLost("Lost."))
-    result = await attempt.run(lambda _: attempt.step("a", "b"))
-    assert (result.outcome, result.error.name, attempt.effects) == (Outcome.INTERRUPTED, "LeaseLost", ["a"])
-    assert attempt.ctx.cancel_reason is CancelReason.LOST

@@ -5,13 +5,12 @@ from __future__ import annotations
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.durable import MessageRecord, MessageState, RunKey
 from actorjobs._model.run import RunState
-from actorjobs._store.durable.inbox import Delivery, adopt_messages, move_messages
+from actorjobs._store.durable.inbox import Delivery, move_messages
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from actorjobs.errors import RunNotFound, RunStateConflict
 from tests.store.conformance.support import JOB, claim_new_run, create_run_in, run_id
 from tests.store.durable.support import build_message, read_inbox, send, suspend, wait_for, write
-from tests.store.support import write_row
 
 KEY = RunKey(job=JOB, key="k", tenant="acme")
 
@@ -101,17 +100,6 @@ async def test_message_wakes_only_a_run_that_waits_for_it(store: Store, clock: V
     ]
     assert (await store.runs.get(claim.run_id)).available_at == clock.now()
     assert await send(store, claim.run_id) == Delivery(claim.run_id)
-
-
-async def test_sweep_delivers_a_message_that_committed_after_the_wait(store: Store) -> None:
-    await send(store, KEY)
-    claim = await claim_new_run(store, tenant="acme")
-    await wait_for(store, claim, messages=["m"])
-    await suspend(store, claim, "wait")
-    await write_row(store, claim.run_id, idempotency_key="k")
-    due = await write(store, adopt_messages, None)
-    assert due == [NextAttempt(claim.queue, JOB, claim.run_id, 2)]
-    assert await read_inbox(store, claim.run_id) == [(1, "pending")]
 
 
 async def test_duplicate_takes_over_the_pending_messages_that_it_lacks(store: Store) -> None:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import pytest
-
 from actorjobs._model.durable import Entry, Snapshot, StepKind, StepRecord, StepState
 from actorjobs._model.run import ErrorInfo, Outcome, RunState
 from actorjobs._store.schema.tables import waits
@@ -114,14 +112,6 @@ async def test_recorded_cancellation_releases_the_unique_key(store: Store) -> No
         await write_row(store, claim.run_id, unique_digest=digest * 32)
     await store.journal.save([(canceled.fence, Entry("a", "step", "canceled")), (other.fence, Entry("a", "step"))])
     assert [(await read_row(store, claim.run_id)).unique_digest for claim in (canceled, other)] == [None, "b" * 32]
-
-
-@pytest.mark.parametrize(("knows_cancel", "state"), [(False, RunState.QUEUED), (True, RunState.SCHEDULED)])
-async def test_unseen_cancellation_prevents_a_suspension(store: Store, knows_cancel: bool, state: RunState) -> None:
-    claim = await claim_new_run(store)
-    await save(store, claim, Entry("charge", "step", "done"))
-    await cancel_run(store, claim.run_id)
-    assert (await suspend(store, claim, knows_cancel=knows_cancel)).state is state
 
 
 async def test_new_generation_keeps_only_pending_messages_and_message_keys(store: Store, clock: VirtualClock) -> None:

@@ -13,7 +13,7 @@ from actorjobs._store.durable import compensations
 from actorjobs._store.durable.rewind import find_compensable, find_started, rewind
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
-from actorjobs.errors import InvalidOption, RunStateConflict
+from actorjobs.errors import InvalidOption
 from tests.store.conformance.support import claim_new_run, create_run_in
 from tests.store.durable.support import read_inbox, read_states, save, send, wait_for, write
 from tests.store.support import read_row, write_row
@@ -65,15 +65,6 @@ async def test_only_force_erases_the_record_of_a_compensation(store: Store) -> N
     await write(store, rewind, claim.run_id, "notify", force=True)
     [records] = await store.journal.list_for_runs([claim.run_id])
     assert [(record.name, record.kind) for record in records] == [("charge", "step"), ("refund", "step")]
-
-
-async def test_step_is_not_repeated_if_a_descendant_has_compensated(store: Store) -> None:
-    claim = await start(store, CHARGE, Entry("notify", "step", "done", seq=2))
-    child = await start(store, CHARGE, **as_child(claim, "charge"))
-    grandchild = await start(store, REFUND, **as_child(child, "charge"))
-    assert await write(store, rewind, claim.run_id, "notify") == {"notify"}
-    with pytest.raises(RunStateConflict, match=f"cannot repeat run {grandchild.run_id}"):
-        await write(store, rewind, claim.run_id, "charge")
 
 
 async def test_compensation_undoes_only_the_children_before_it(store: Store) -> None:

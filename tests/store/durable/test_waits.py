@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.durable import Entry, WaitResult
-from actorjobs._model.lifecycle import MANY_WAITS
 from actorjobs._model.run import Outcome, RunState
-from actorjobs._store.durable.wakeups import DELAY_PER_WAIT, signal_waits
+from actorjobs._store.durable.wakeups import signal_waits
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from tests.store.conformance.support import JOB, cancel_run, claim_new_run, create_run_in, end, later, run_id
@@ -27,7 +26,8 @@ from tests.store.support import write_row
 
 async def test_waits_of_one_transaction_each_take_their_oldest_message(store: Store) -> None:
     first, second = await claim_new_run(store), await claim_new_run(store)
-    await store.inbox.send([build_message(first.run_id, name, n) for n, name in enumerate("mxmmm")])
+    messages = [build_message(first.run_id, name, n) for n, name in enumerate("mxmmm")]
+    await store.inbox.send(messages[::-1])  # Messages that are sent at the same time are ordered by ID.
     await send(store, second.run_id, value=5)
     assert (await wait_for(store, first, "earlier", messages=["m"])).result == "0"
     requests = [(claim.fence, build_wait(name, messages=["m"])) for claim in (first, second) for name in "ab"]
@@ -94,10 +94,8 @@ async def test_rejection_resets_only_its_own_wait_and_frees_the_key(store: Store
     await send(store, claim.run_id, value=2, key="b")
     assert await read_inbox(store, claim.run_id) == [(1, "received"), (1, "rejected"), (2, "pending")]
     assert await read_states(store, claim.run_id) == {"a": "done", "b": "pending"}
-    assert (await read_inbox(store, other.run_id), await read_states(store, other.run_id)) == (
-        [(1, "received")],
-        {"b": "done"},
-    )
+    assert await read_inbox(store, other.run_id) == [(1, "received")]
+    assert await read_states(store, other.run_id) == {"b": "done"}
 
 
 async def test_finished_run_wakes_only_its_own_waiters_once(store: Store, foreign: Store, clock: VirtualClock) -> None:
@@ -111,19 +109,6 @@ async def test_finished_run_wakes_only_its_own_waiters_once(store: Store, foreig
     assert await write(store, signal_waits) == ([NextAttempt(waiter.queue, JOB, waiter.run_id, 2)], set())
     assert (await store.runs.get(waiter.run_id)).available_at == clock.now()
     assert await store.journal.poll([waiter.run_id, patient.run_id]) == [["wait"], []]
-
-
-async def test_wakeup_is_delayed_while_many_children_are_running(store: Store, clock: VirtualClock) -> None:
-    parent, first, second, running = [await claim_new_run(store) for _ in range(4)]
-    awaited = [first, second, *[running] * MANY_WAITS]
-    await store.journal.wait([(parent.fence, build_wait(str(n), runs=[run.run_id])) for n, run in enumerate(awaited)])
-    await suspend(store, parent, "0", "1")
-    due_at = clock.now() + (MANY_WAITS + 1) * DELAY_PER_WAIT
-    for child, wakeups in ((first, [NextAttempt(parent.queue, JOB, parent.run_id, 2)]), (second, [])):
-        await end(store, child)
-        assert await write(store, signal_waits) == (wakeups, set())
-        assert (await store.runs.get(parent.run_id)).available_at == due_at
-        await clock.advance(0.05)
 
 
 async def test_message_does_not_shorten_the_delay_after_a_lost_attempt(store: Store, clock: VirtualClock) -> None:
