@@ -39,8 +39,8 @@ async def test_timeout_of_the_job_starts_over_after_each_step(clock: VirtualCloc
     await clock.advance(50)
     unwatch()
     await clock.advance(10 + 2 * STAY_SECONDS - 0.1)
-    assert not (worker.attempt.cancel.called)
-    assert not (backend.journal.gate.end.called)
+    assert not worker.attempt.cancel.called
+    assert not backend.journal.gate.end.called
     await clock.advance(0.2)
     worker.attempt.cancel.assert_called_once_with(CancelReason.TIMEOUT)
 
@@ -87,8 +87,8 @@ async def test_nothing_times_out_in_a_debugger_or_after_the_gate_has_closed(cloc
     await clock.advance(100)
     backend.watch(1, expire := Mock())
     await clock.advance(1)
-    assert not (worker.attempt.cancel.called)
-    assert not (expire.called)
+    assert not worker.attempt.cancel.called
+    assert not expire.called
 
 
 async def test_only_a_pending_wait_checks_its_runs_again(clock: VirtualClock) -> None:
