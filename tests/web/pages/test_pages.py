@@ -460,7 +460,7 @@ async def test_operation_is_audited_at_its_start_and_can_be_stopped(shop: Shop) 
         "action": "cancel",
         "scope": "all",
         "q": "queue:orders",
-        "rate": "1/s",
+        "rate": "0.01/s",
         "reason": "a strike",
     }
     path = (await shop.post("/runs/bulk", **form)).headers["location"].removeprefix("/ops/jobs")
