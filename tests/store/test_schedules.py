@@ -171,6 +171,18 @@ async def test_held_and_rejected_ticks_are_tried_again_later(store: Store, clock
     assert await store.schedules.due() == DueSchedules(names={}, next_due=ERROR_DELAY.total_seconds())
 
 
+async def test_only_a_tick_that_creates_a_run_cancels_the_last_run(store: Store, clock: VirtualClock) -> None:
+    await put(store, schedule(every=3600, misfire="skip", overlap="cancel_running"))
+    [last_id] = await insert_runs(store, envelope())
+    await store.schedules.record_run("a", last_id)
+    await clock.advance(5400)
+    assert (await tick(store)).missed == {"a": 1}
+    assert (await store.runs.get(last_id)).state == RunState.QUEUED
+    await clock.advance(1800)
+    assert len((await tick(store)).runs) == 1
+    assert (await store.runs.get(last_id)).state == RunState.CANCELED
+
+
 async def test_last_run_is_replaced_once_it_has_finished_or_by_its_replay(store: Store) -> None:
     await put(store, schedule())
     done, dead = [await create_run_in(store, state) for state in (RunState.SUCCEEDED, RunState.DEAD_LETTERED)]

@@ -112,6 +112,20 @@ async def test_blocked_run_does_not_keep_its_key(shop: Shop) -> None:
     assert len(set(keys)) == 3
 
 
+async def test_retry_does_not_restore_a_dependent_that_has_lost_its_key(shop: Shop) -> None:
+    export = await charge.options(delay=3600).dispatch("export")
+    report = await charge.options(**MONTHLY, after=export).dispatch("report")
+    await charge.options(idempotency_key="customer-8", key_expires_in=60, after=export).dispatch("other report")
+    await shop.runs.cancel(export.id)
+    await shop.work(100)
+    await charge.options(**MONTHLY).dispatch("report")
+    await shop.work()
+    await shop.runs.retry(export.id)
+    await shop.work(3600)
+    assert effects == ["report", "export", "other report"]
+    assert await shop.state(report) == "canceled"
+
+
 @pytest.mark.parametrize("unfinished", ["a", "b"])
 async def test_chain_keeps_its_key_while_any_link_is_unfinished(shop: Shop, unfinished: str) -> None:
     retry = aj.Retry(attempts=2, backoff=aj.Fixed(200))
