@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from datetime import UTC, datetime
 
 import pytest
 
@@ -12,5 +13,6 @@ from tests.features.recovery.shop import JOBS, Shop, effects, failing, keys
 async def shop(every_url: str) -> AsyncIterator[Shop]:
     for record in (failing, effects, keys):
         record.clear()
-    async with JobHarness(*JOBS, store=every_url) as harness:
+    # The time of day would otherwise decide when a schedule ticks.
+    async with JobHarness(*JOBS, store=every_url, start=datetime(2030, 1, 1, 0, 5, tzinfo=UTC)) as harness:
         yield Shop(harness)
