@@ -327,7 +327,7 @@ class _WorkerProcess:
             with platform.watch_stop_signals(self._set_startup_deadline):
                 await self._runtime.open(only=self._options.queues, worker_process=True)
         except asyncio.CancelledError:
-            if task is None or not self._has_startup_deadline:
+            if task is None or not self._stop.is_set():
                 raise
             task.uncancel()
             return False

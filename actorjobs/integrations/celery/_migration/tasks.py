@@ -159,7 +159,7 @@ def _note_lost_retries(task: Any, note: Note) -> None:
     acks_on_timeout = getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)  # Celery 5.7 split the option.
     if not acks_on_timeout:
         note(Kind.DIFFERS, "A run that times out is dead-lettered, not requeued. To retry it, increase its attempts.")
-    queue_arguments = getattr(get_route(task)["queue"], "queue_arguments", None) or {}
+    queue_arguments: Mapping[str, Any] = getattr(get_route(task)["queue"], "queue_arguments", None) or {}
     if "x-dead-letter-exchange" in queue_arguments:
         note(Kind.DIFFERS, "A rejected task never reaches the dead-letter exchange. To retry it, use self.retry().")
 
