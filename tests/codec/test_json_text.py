@@ -17,10 +17,10 @@ import pytest
 from asyncpg.pgproto import pgproto
 from hypothesis import given
 from hypothesis import strategies as st
-from pydantic import BaseModel, RootModel
+from pydantic import BaseModel, RootModel, computed_field
 
 from actorjobs import _codec as codec
-from actorjobs._codec import LIMITS, MAX_DEPTH, MAX_SIZE
+from actorjobs._codec import LIMITS, MAX_DEPTH, MAX_SIZE, TypeCodec
 from actorjobs._codec.size_limits import SizeLimits
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
 
@@ -342,3 +342,24 @@ class OrderID(uuid.UUID):
 def test_uuid_subclass_is_encoded_like_a_uuid(kind: type[uuid.UUID]) -> None:
     text = "8c4823a4-5729-44b1-b693-15aa6b72f573"
     assert codec.encode({"ids": [kind(text), None]}) == f'{{"ids":["{text}",null]}}'
+
+
+def test_batch_is_encoded_like_its_values() -> None:
+    class Price(BaseModel):
+        cents: int
+
+        @computed_field
+        def dollars(self) -> float:
+            return self.cents / 100
+
+    assert TypeCodec(Price, what="payload").encode_many([Price(cents=1)]) == ['{"cents":1}']
+
+
+def test_schema_error_without_a_message_is_named() -> None:
+    class Broken:
+        @classmethod
+        def __get_pydantic_core_schema__(cls, *_: object) -> None:
+            raise LookupError
+
+    with pytest.raises(InvalidOption, match="LookupError"):
+        TypeCodec(Broken, what="payload")

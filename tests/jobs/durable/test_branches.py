@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from unittest.mock import AsyncMock
 
 import actorjobs as aj
-from actorjobs._jobs.durable.branches import POLL_SECONDS, STAY_SECONDS
+from actorjobs._jobs.durable.branches import POLL_SECONDS, STAY_SECONDS, Blocker
 from actorjobs._model.run import Outcome
 from actorjobs.errors import StoreUnavailable
-from tests.jobs.durable.support import Attempt
+from tests.jobs.durable.support import Attempt, assert_refused, at, throw
 
 
 async def test_each_fork_has_its_own_paths_and_only_a_long_sleep_suspends() -> None:
@@ -47,3 +48,68 @@ async def test_library_has_time_to_add_a_branch_before_the_run_is_suspended() ->
             await group.run(ctx.sleep("a", 100))
 
     assert (await Attempt().run(handler)).delay == 100 - STAY_SECONDS
+
+
+async def test_suspension_unwinds_every_branch_before_the_handler() -> None:
+    attempt = Attempt()
+
+    async def branch(name: str) -> None:
+        try:
+            await attempt.ctx.sleep(name, 100)
+        finally:
+            for _ in range(10):
+                await asyncio.sleep(0)
+            attempt.effects.append(name)
+
+    assert (await attempt.run(lambda ctx: ctx.gather(branch("a"), branch("b")))).outcome == Outcome.SUSPENDED
+    assert sorted(attempt.effects) == ["a", "b"]
+
+
+async def test_drained_branch_is_not_woken_by_its_timer() -> None:
+    attempt = Attempt()
+    scheduler = attempt.journal.scheduler
+    scheduler.adjust(2)
+    drained = asyncio.create_task(scheduler.park(Blocker("a", at(1), is_drained=True)))
+    sleeping = asyncio.create_task(scheduler.park(Blocker("b", at(2))))
+    await asyncio.sleep(0)
+    await attempt.clock.advance(2)
+    await sleeping
+    assert not drained.done()
+    scheduler.wake_all()
+    await drained
+
+
+async def test_cancellation_in_a_branch_precedes_other_errors_and_is_received_once() -> None:
+    attempt = Attempt(is_canceled=True)
+
+    async def handler(ctx: aj.DurableContext) -> None:
+        with suppress(aj.RunCanceled):
+            await ctx.gather(throw(KeyError()), attempt.step("ship"))
+        await ctx.gather(attempt.step("alert"))
+
+    await attempt.run(handler)
+    assert attempt.states == {"ship": "canceled", "alert": "done"}
+
+
+async def test_failed_compensation_precedes_the_cancellation_of_another_branch() -> None:
+    attempt = Attempt(is_canceled=True)
+
+    async def undo() -> None:
+        with suppress(aj.RunCanceled):
+            await attempt.step("pack")
+        await attempt.ctx.compensate("refund", throw, aj.Fail("Declined."))
+
+    result = await attempt.run(lambda ctx: ctx.gather(attempt.step("ship"), undo()))
+    assert (result.permanent, attempt.roles["refund"]) == (True, "raised")
+
+
+async def test_closed_group_runs_no_branch() -> None:
+    attempt = Attempt()
+
+    async def handler(ctx: aj.DurableContext) -> None:
+        async with ctx.branches() as group:
+            await group.run(attempt.step("a"))
+        await group.run(attempt.step("b"))
+
+    assert_refused(await attempt.run(handler), "outlived its ctx.branches() block")
+    assert attempt.effects == ["a"]

@@ -130,3 +130,10 @@ async def test_new_generation_keeps_only_pending_messages_and_message_keys(store
     assert (await read_states(store, claim.run_id), await fetch(store, waits.select())) == ({}, [])
     await send(store, claim.run_id, key="a")
     assert await read_inbox(store, claim.run_id) == [(2, "pending")]
+
+
+async def test_first_payload_is_kept_only_for_an_idempotency_key(store: Store) -> None:
+    claim = await claim_new_run(store)
+    await suspend(store, claim, payload='{"n":2}', version=3)
+    row = await read_row(store, claim.run_id)
+    assert (row.generation, row.first_payload) == (2, None)
