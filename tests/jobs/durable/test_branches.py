@@ -50,19 +50,20 @@ async def test_library_has_time_to_add_a_branch_before_the_run_is_suspended() ->
     assert (await Attempt().run(handler)).delay == 100 - STAY_SECONDS
 
 
-async def test_suspension_unwinds_every_branch_before_the_handler() -> None:
+async def test_interruption_cancels_the_steps_of_other_branches() -> None:
     attempt = Attempt()
 
-    async def branch(name: str) -> None:
+    async def work() -> None:
         try:
-            await attempt.ctx.sleep(name, 100)
+            await attempt.clock.sleep(100)
         finally:
-            for _ in range(10):
-                await asyncio.sleep(0)
-            attempt.effects.append(name)
+            attempt.effects.append("stopped")
 
-    assert (await attempt.run(lambda ctx: ctx.gather(branch("a"), branch("b")))).outcome == Outcome.SUSPENDED
-    assert sorted(attempt.effects) == ["a", "b"]
+    async def lose() -> None:
+        attempt.journal.lose()
+
+    result = await attempt.run(lambda ctx: ctx.gather(ctx.step("work", work), ctx.step("lose", lose)))
+    assert (result.outcome, attempt.effects) == (Outcome.INTERRUPTED, ["stopped"])
 
 
 async def test_drained_branch_is_not_woken_by_its_timer() -> None:
