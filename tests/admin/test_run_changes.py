@@ -94,7 +94,8 @@ async def test_policy_sees_the_large_payload_of_a_canceled_dependent(sqlite_url:
         store = runtime._session.store
         first = await create_run_in(store, RunState.CANCELED)
         ids = await insert_runs(store, *(after(first.id, payload={"n": n, "text": LARGE}) for n in (1, 2)))
-        await unblock(store, *ids)
+        await unblock(store, first.id)
+        assert await store.runs.states(ids) == dict.fromkeys(ids, RunState.CANCELED)
         await runtime.runs.cancel_many(job=JOB)
         await runtime.runs.retry(first.id)
         assert [(await runtime.runs.get(run_id)).state for run_id in ids] == [RunState.CANCELED, RunState.SCHEDULED]
