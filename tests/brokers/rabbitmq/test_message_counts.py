@@ -420,10 +420,13 @@ async def test_consumer_count_never_drops_when_the_prefetch_changes(
     await site.gate.release(20)
     await until(lambda: consumer_of(worker).pace.attempts_ended == 20 and site.gate.blocked == 5)
     await site.expect(ready=15, held=5)
+    held = consumer_of(worker)._ledger.held
+    last_tag = held[-1].tag
     with monkeypatch.context() as patch:
         patch.setattr(fetcher, "PREFETCH_THRESHOLD_SECONDS", math.inf)
         await expect_prefetch(FAST_PREFETCH)
-    await until(lambda: len(consumer_of(worker)._ledger.held) == 20)
+    # Wait for the replacements too, which a slow pool would forward as new notifications.
+    await until(lambda: len(held) == 20 and held[0].tag > last_tag)
     await expect_prefetch(5)
     await site.expect(ready=15, held=5)
     assert consumers_after_cancel == [1, 1, 1]
