@@ -10,15 +10,6 @@ from actorjobs._support.validation import Tenant, normalize_tenant
 from actorjobs.errors import InvalidOption
 
 
-def check_is_envelope(envelope: object) -> None:
-    """Reject anything but an envelope, such as its JSON."""
-    if not isinstance(envelope, Envelope):
-        raise InvalidOption(
-            f"Expected an Envelope, got a value of type {type(envelope).__name__}. "
-            "Build one with job.envelope(), or load its JSON with Envelope.model_validate_json()."
-        )
-
-
 def check_envelope_list(envelopes: object) -> None:
     """Reject a single envelope where a list is expected."""
     if isinstance(envelopes, Envelope):

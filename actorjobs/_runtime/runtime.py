@@ -41,6 +41,7 @@ from actorjobs._jobs.dispatch.routing import (
     with_step_key,
     with_step_keys,
 )
+from actorjobs._jobs.envelope_validation import require_envelope
 from actorjobs._jobs.handler.context import running_context
 from actorjobs._jobs.handler.logs import parse_keep_logs
 from actorjobs._jobs.middleware import DispatchMiddleware, Hooks, Middleware, Observer
@@ -54,7 +55,6 @@ from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.app_context import AppFactory, InlineAppContexts, check_context
 from actorjobs._runtime.arguments import (
     check_envelope_list,
-    check_is_envelope,
     check_list,
     check_mapping,
     check_schedules,
@@ -1032,7 +1032,7 @@ class Runtime(DispatchMixin, Dispatcher):
         """
         from actorjobs._runtime.inline.perform import perform_inline
 
-        check_is_envelope(envelope)
+        require_envelope(envelope)
         await self._options.guard.enqueue(envelope)
         definition = self._registry.jobs[envelope.job]
         perform = partial(
