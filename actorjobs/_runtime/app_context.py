@@ -24,8 +24,10 @@ AppFactory = Callable[[], AbstractAsyncContextManager[Any]]
 
 _EXPECTED = "Expected context to be an @asynccontextmanager function that takes no arguments"
 
-_enclosing: ContextVar[AppContext | None] = ContextVar("actorjobs_enclosing_app_context", default=None)
-"""The context whose own code is running. Handlers do not inherit this variable."""
+_enclosing: ContextVar[tuple[AppContext, asyncio.Task[Any]] | None] = ContextVar(
+    "actorjobs_enclosing_app_context", default=None
+)
+"""The context whose own code is running, and its dedicated task. Handlers do not inherit this variable."""
 
 
 def check_context(factory: object) -> None:
@@ -60,8 +62,6 @@ class AppContext:
         self._inherited = inherited
         self.is_open = False
         """Whether the context manager has been entered, and is not exiting."""
-        self.has_exited = False
-        """Whether the dedicated task has ended."""
         self._stop_requested = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self.value: Any = None
@@ -87,7 +87,6 @@ class AppContext:
         entered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         context = copy_context() if self._inherited is None else self._inherited
         self._task = task = start_task(self._hold_open(entered), name="app context", context=context)
-        task.add_done_callback(self._mark_exited)
         try:
             await asyncio.wait({task, entered}, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
@@ -115,11 +114,10 @@ class AppContext:
             if not task.cancelled():
                 task.result()
 
-    def _mark_exited(self, _task: object) -> None:
-        self.has_exited = True
-
     async def _hold_open(self, entered: asyncio.Future[None]) -> None:
-        _enclosing.set(self)
+        task = asyncio.current_task()
+        assert task is not None
+        _enclosing.set((self, task))
         inherited = copy_context()
         manager = cast("object", self.factory())
         if not isinstance(manager, AbstractAsyncContextManager):
@@ -157,9 +155,10 @@ class InlineAppContexts:
         """Return a context manager that keeps the application context open."""
         if factory is None:
             return nullcontext(AppContext(None))
-        enclosing = _enclosing.get()
-        if enclosing is not None and enclosing.factory is factory and not enclosing.has_exited:
-            return nullcontext(enclosing)  # The context's own code would otherwise wait for itself.
+        if (enclosing := _enclosing.get()) is not None:
+            context, task = enclosing
+            if context.factory is factory and not task.done():
+                return nullcontext(context)  # The context's own code would otherwise wait for itself.
         return self._by_loop.setdefault(asyncio.get_running_loop(), _SharedContext()).use(factory)
 
 
