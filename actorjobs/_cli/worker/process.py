@@ -273,7 +273,7 @@ class _WorkerProcess:
         self._is_signaled = False
         self._is_forced = False
         self._opening_task: asyncio.Task[Any] | None = None
-        self._has_startup_deadline = False
+        self._is_startup_canceled = False
         self._is_started = False
         self._is_draining = False
         self._notifier = notifier
@@ -320,7 +320,7 @@ class _WorkerProcess:
 
     async def _open_runtime(self) -> bool:
         """Open the runtime, or return `False` if the process must stop first."""
-        if self._has_startup_deadline:
+        if self._is_startup_canceled:
             return False
         task = self._opening_task = asyncio.current_task()
         try:
@@ -347,9 +347,9 @@ class _WorkerProcess:
 
         This can be called from any thread.
         """
-        if self._has_startup_deadline:
+        if self._is_startup_canceled:
             return
-        self._has_startup_deadline = True
+        self._is_startup_canceled = True
 
         def exit_if_starting() -> None:
             if not self._is_started:
