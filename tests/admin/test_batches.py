@@ -14,7 +14,7 @@ from actorjobs._model.run import After, RunState
 from tests.conftest import MakeRuntime
 from tests.store.conformance.support import envelope, run_id
 
-UNIQUE = {"by": None, "while_": "active", "period": None, "on_conflict": "return", "max_wait": None}
+UNIQUE = aj.Unique().to_json()
 
 
 @aj.job("test:part")
