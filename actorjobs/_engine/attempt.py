@@ -117,8 +117,8 @@ class RunningAttempt:
         """The context for outgoing calls. An attempt without a span passes on the run's."""
         self.read_log: Callable[[AttemptResult], Awaitable[str | None]] | None = None
         """The source of `Settlement.log`, which the `ContextFactory` may set."""
-        self.before_settlement: Callable[[AttemptResult], Awaitable[AttemptResult]] | None = None
-        """A hook that finishes the context's pending writes, and can replace the result."""
+        self.before_settlement: list[Callable[[AttemptResult], Awaitable[AttemptResult]]] = []
+        """The hooks that finish the context's pending writes. Each can replace the result."""
         self.survives_lease = False
         """Whether the handler may continue after the worker has lost its lease."""
         self.span = span
@@ -250,12 +250,13 @@ class RunningAttempt:
         if task is not None and task.done() and self.supervisor is None:
             self.call.break_cycles()
             self.read_log = None
+            self.before_settlement.clear()
             self.ctx = weakref.proxy(self.ctx)
 
     async def settlement(self, result: AttemptResult) -> Settlement:
         """Return the settlement for a result, including the run's next state."""
-        if self.before_settlement is not None:
-            result = await self.before_settlement(result)
+        for hook in self.before_settlement:
+            result = await hook(result)
         return Settlement(
             claim=self.claim,
             outcome=result.outcome,

@@ -206,7 +206,7 @@ async def test_settlement_records_the_final_result_with_the_current_counters(eng
     attempt = new_attempt(engine, span=span, lost_attempts=2)
     attempt.counters = replace(attempt.claim, lost_attempts=0)
     attempt.recorded_timeout = 60
-    attempt.before_settlement = fail_pending_write
+    attempt.before_settlement.append(fail_pending_write)
     attempt.read_log = read_log
     engine.clock.skip(2)
     result = await attempt.run(work(), Context())
