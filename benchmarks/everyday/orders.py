@@ -1,12 +1,13 @@
-"""The typed payload and the handler that all systems share in `production`."""
+"""The typed payload and the handlers that all systems share in `production` and `published`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import UTC, datetime
 from decimal import Decimal
+from enum import StrEnum
 from random import Random
-from typing import Any, Literal
+from typing import Any
 from uuid import UUID
 
 from pydantic import BaseModel
@@ -15,6 +16,11 @@ from benchmarks.everyday import application
 from benchmarks.everyday.protocol import LOG_LINES
 
 TENANT = "acme"
+
+
+class Status(StrEnum):
+    OPEN = "open"
+    PAID = "paid"
 
 
 class Item(BaseModel):
@@ -29,10 +35,11 @@ class Order(BaseModel):
     number: int
     customer: UUID
     email: str
-    status: Literal["open", "paid"]
+    status: Status
     placed_at: datetime
     items: list[Item]
     metadata: dict[str, Any]
+    coupon: str | None = None
 
 
 _random = Random(1)
@@ -49,7 +56,7 @@ def build_order(number: int | None) -> Order:
         number=number,
         customer=UUID(int=number),
         email="ada@example.org",
-        status="paid",
+        status=Status.PAID,
         placed_at=datetime(2026, 1, 1, tzinfo=UTC),
         items=_ITEMS,
         metadata={"channel": "web"},
@@ -64,3 +71,29 @@ def perform(order: Order, tenant: str | None, log: Callable[..., object]) -> Ord
     for line in LOG_LINES:
         log(line, order.number)
     return order
+
+
+async def receive(order: Order) -> None:
+    """Check a published order, and record the start."""
+    if order != build_order(order.number):
+        raise ValueError(f"Run {order.number} received the wrong payload.")
+    application.record_start(order.number)
+
+
+async def publish(queue: str) -> None:
+    """Serve requests that publish an order with a plain AMQP client."""
+    import aio_pika
+
+    async def request(number: int | None) -> None:
+        message = aio_pika.Message(
+            build_order(number).model_dump_json(exclude_unset=True).encode(),
+            type="event",
+            message_id=str(number),
+            content_type="application/json",
+            delivery_mode=aio_pika.DeliveryMode.PERSISTENT,
+        )
+        await channel.default_exchange.publish(message, queue)
+
+    async with await aio_pika.connect(application.SETTINGS.broker) as connection:
+        channel = await connection.channel(on_return_raises=True)
+        await application.serve_async(request, in_flight=application.IN_FLIGHT)

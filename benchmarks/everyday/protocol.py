@@ -34,6 +34,8 @@ class Settings(NamedTuple):
     """The number of runs that must have started before any handler returns."""
     fan_out: int = 0
     """The number of children of a durable run."""
+    reports: int = 0
+    """The number of progress reports in each run."""
     limited_queues: int = 0
     """The number of queues that each have a job with a limit."""
     is_ordered: bool = False

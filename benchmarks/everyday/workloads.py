@@ -380,6 +380,42 @@ def production(system: System, size: Size) -> Turns:
             _check_results(deployment)
 
 
+def published(system: System, size: Size) -> Turns:
+    if system is not FASTSTREAM:
+        system = replace(system, module="actorjobs_production", broker=RABBITMQ)
+    count = size.scaled(600)
+    with deploy(system, POSTGRESQL, concurrency=50) as deployment:
+        worker = deployment.start_worker()
+        client = deployment.start("publish")
+        for turn in range(1 + 2 * size.repeat):
+            server_seconds = _time_sessions(deployment)
+            before = machine.precise_cpu_seconds(worker.pid)
+            deployment.request(client, count)
+            deployment.wait_until_succeeded(worker)
+            cpu = machine.precise_cpu_seconds(worker.pid) - before
+            results = {
+                "CPU per event, worker, ms": 1000 * cpu / count,
+                "CPU per event, database, ms": 1000 * server_seconds() / count,
+            }
+            yield results if turn else {}  # The first turn warms up.
+
+
+def progress(system: System, size: Size) -> Turns:
+    count = size.scaled(3000)
+    with deploy(replace(system, module="actorjobs_progress"), POSTGRESQL, reports=count) as deployment:
+        worker = deployment.start_worker()
+        client = deployment.start("single")
+        for turn in range(1 + size.repeat):
+            server_seconds = _time_sessions(deployment)
+            before = machine.precise_cpu_seconds(worker.pid)
+            deployment.request(client, 1)
+            deployment.wait_until_succeeded(worker)
+            cpu = machine.precise_cpu_seconds(worker.pid) - before + server_seconds()
+            results = {"CPU per report, worker and database, ms": 1000 * cpu / count}
+            yield results if turn else {}  # The first turn warms up.
+        _check_results(deployment)
+
+
 def limits(command: str, system: System, size: Size, *, queues: int, ordered: bool = False) -> Turns:
     """Measure runs that arrive one at a time, so that they cannot share a claim."""
 
@@ -600,6 +636,8 @@ WORKLOADS = (
     Workload("result", result, POSTGRESQL),
     Workload("payload", payload, POSTGRESQL, (HUEY,)),
     Workload("production", production, POSTGRESQL, (FASTSTREAM,), broker=RABBITMQ),
+    Workload("published", published, POSTGRESQL, (FASTSTREAM,), broker=RABBITMQ),
+    Workload("progress", progress, POSTGRESQL),
     Workload("one-limit", partial(limits, "single", queues=1), POSTGRESQL, (PGQUEUER,)),
     Workload("eight-limits", partial(limits, "limited", queues=8), POSTGRESQL, (PGQUEUER,)),
     Workload("eight-ordered", partial(limits, "limited", queues=8, ordered=True), POSTGRESQL),

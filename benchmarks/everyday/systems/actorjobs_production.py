@@ -1,4 +1,4 @@
-"""The `production` workload in actorjobs, with RabbitMQ and OpenTelemetry."""
+"""The `production` and `published` workloads in actorjobs, with RabbitMQ."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ runtime = aj.Runtime(
     store=SETTINGS.store,
     broker=SETTINGS.broker,
     namespace=SETTINGS.prefix,
-    jobs=[perform],
+    jobs=[perform, aj.job("event")(orders.receive)],
     queues={"default": SETTINGS.concurrency},
 )
 
@@ -30,6 +30,12 @@ async def burst() -> None:
 
     async with configure(service_name="client"), runtime.client():
         await application.serve_async(request, in_flight=SETTINGS.concurrency)
+
+
+async def publish() -> None:
+    async with runtime:
+        pass  # This declares the queue, which the measured worker may not have done yet.
+    await orders.publish(f"aj.v2:{SETTINGS.prefix}:q.default")
 
 
 async def count_results() -> None:

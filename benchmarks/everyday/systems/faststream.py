@@ -1,4 +1,4 @@
-"""The `production` workload in FastStream, which stores no runs, results or logs."""
+"""The `production` and `published` workloads in FastStream, which stores no runs, results or logs."""
 
 from __future__ import annotations
 
@@ -23,15 +23,19 @@ logger = logging.getLogger(__name__)
 queue: Any = rabbit.RabbitQueue(SETTINGS.prefix, queue_type=rabbit.QueueType.QUORUM, durable=True)
 
 
-def _create_broker() -> Any:
+def _create_telemetry() -> Any:
     tracer_provider = TracerProvider()
     tracer_provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
     meter_provider = MeterProvider([PeriodicExportingMetricReader(OTLPMetricExporter())])
-    telemetry = import_module("faststream.rabbit.opentelemetry").RabbitTelemetryMiddleware(
+    return import_module("faststream.rabbit.opentelemetry").RabbitTelemetryMiddleware(
         tracer_provider=tracer_provider, meter_provider=meter_provider
     )
+
+
+def _create_broker() -> Any:
+    middlewares = [_create_telemetry()] if SETTINGS.collector else []
     # The default logger would add lines for every message, which actorjobs does not write.
-    return rabbit.RabbitBroker(SETTINGS.broker, middlewares=[telemetry], logger=None)
+    return rabbit.RabbitBroker(SETTINGS.broker, middlewares=middlewares, logger=None)
 
 
 async def perform(order: Order, tenant: str = faststream.Header()) -> Order:
@@ -46,7 +50,8 @@ async def prepare() -> None:
 async def work() -> None:
     logging.basicConfig(level=logging.INFO)
     broker = _create_broker()
-    broker.subscriber(queue, channel=rabbit.Channel(prefetch_count=SETTINGS.concurrency))(perform)
+    handler = perform if SETTINGS.collector else orders.receive
+    broker.subscriber(queue, channel=rabbit.Channel(prefetch_count=SETTINGS.concurrency))(handler)
     await faststream.FastStream(broker).run()
 
 
@@ -56,3 +61,7 @@ async def burst() -> None:
 
     async with _create_broker() as broker:
         await application.serve_async(request, in_flight=SETTINGS.concurrency)
+
+
+async def publish() -> None:
+    await orders.publish(queue.name)

@@ -14,7 +14,7 @@ from benchmarks.everyday.__main__ import build_rows, measure
 from benchmarks.everyday.collector import Collector
 from benchmarks.everyday.deployment import ACTORJOBS, HUEY, Deployment, System, deploy
 from benchmarks.everyday.wire import counting_proxy
-from benchmarks.everyday.workloads import WORKLOADS, Size, Turns, Workload, duplicates, production
+from benchmarks.everyday.workloads import WORKLOADS, Size, Turns, Workload, duplicates, production, progress
 from benchmarks.harness import servers
 from benchmarks.harness.plan import ROOT
 from benchmarks.harness.trial import TrialFailed
@@ -95,6 +95,17 @@ def test_logs_that_are_not_stored_fail_verification(
     monkeypatch.setattr(Deployment, "run", run_without_logs)
     with pytest.raises(TrialFailed, match="Expected 9 results, got 0"):
         list(production(ACTORJOBS, Size(1, 0.01)))
+
+
+@pytest.mark.long
+def test_a_lost_progress_report_fails_verification(local_postgres: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    def expect_another_report(deployment: Deployment, command: str, **options: str) -> str:
+        return run(deployment, command, reports=deployment.settings.reports + 1, **options)
+
+    run = Deployment.run
+    monkeypatch.setattr(Deployment, "run", expect_another_report)
+    with pytest.raises(TrialFailed, match="Expected 2 results, got 0"):
+        list(progress(ACTORJOBS, Size(1, 0.01)))
 
 
 @pytest.mark.long
