@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import OrderedDict
 from collections.abc import Iterator
 from copy import deepcopy
@@ -18,10 +19,13 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel
 
-from actorjobs._codec import redaction
-from actorjobs._codec.json_text import TypeCodec
+from actorjobs._codec import redaction, url_credentials
+from actorjobs._codec.fields_set import record_unset, restore_unset
+from actorjobs._codec.json_text import TypeCodec, encode, parse
 from actorjobs._codec.redaction import Redactor, is_secret_name
 from actorjobs._codec.round_trip import find_change, is_exact_copy
+from actorjobs._model.unset_fields import UnsetFields
+from actorjobs.errors import PayloadInvalid
 
 
 class Model(BaseModel, extra="allow"):
@@ -155,3 +159,81 @@ def test_keys_that_are_data_cannot_fill_the_memory() -> None:
     assert not is_secret_name("x" * 1000)
     assert len(redaction._plain_names) < 5000
     assert "x" * 1000 not in redaction._plain_names
+
+
+WORDS = ["PassWord", "pwd", "API_KEY", "to\u212aen", "\u017fecret", "ap\u0131key", "sig", "a://b", "é", "id"]
+FRAGMENTS = st.tuples(*map(st.sampled_from, (["", " ", "?", "&"], WORDS, ["=", ": ", ":", ""], ["x", "x@h", "'x'"])))
+
+
+@settings(max_examples=80)
+@given(st.lists(FRAGMENTS.map("".join), max_size=2).map("".join))
+@example("\u017fecret=x")
+@example("a://b:x@h")
+@example("?sig=x")
+def test_redaction_skips_only_patterns_that_cannot_match(text: str) -> None:
+    expected = url_credentials._PASSWORD.sub(r"\1***@", text)
+    for pattern in (url_credentials._QUERY_PARAMETER, redaction._ASSIGNED):
+        expected = pattern.sub(rf"\1{redaction.REDACTED}", expected)
+    assert Redactor(frozenset()).text(text) == expected
+
+
+KEYS = ['"a"', '"a "', '" a"', '"\\u0061"', '""', '" "']
+INTEGERS = [0, 2**64 - 1, 2**64, -(2**63), -(2**63) - 1, 10**20]
+TOKENS = [*map(str, INTEGERS), "-0", "1.0", "1e+20", "0.1", "null", '"a b"', '"\\\\ "', '"\\", \\"a\\": 1"']
+
+
+@settings(max_examples=80)
+@given(st.lists(st.tuples(st.sampled_from(KEYS), st.sampled_from(TOKENS)), max_size=3), st.sampled_from(["", " \n"]))
+@example([('"a"', "0"), ('"a"', "0")], "")
+@example([('"a"', "0"), ('"a "', "1.0")], " ")
+@example([('"a"', str(2**64))], "")
+def test_parse_rejects_exactly_duplicate_keys_and_large_integers(members: list[tuple[str, str]], space: str) -> None:
+    text = "[{" + ",".join(f"{space}{key}:{space}{token}" for key, token in members) + "}]"
+    [expected] = json.loads(text)
+    is_exact = all(-(2**63) <= item < 2**64 for item in expected.values() if type(item) is int)
+    if is_exact and len(expected) == len(members):
+        assert repr(parse(text)) == repr([expected])
+    else:
+        with pytest.raises(PayloadInvalid):
+            parse(text)
+
+
+class Node(BaseModel):
+    label: str = ""
+    items: list[Node] = []
+    by_name: dict[str, Node] = {}
+    data: Any = None
+
+
+NODES = st.recursive(
+    st.builds(Node) | st.builds(Node, label=st.just(""), data=st.sampled_from([None, {"b": {}, "a": [{"c": 1}]}])),
+    lambda nodes: (
+        st.builds(Node, items=st.lists(nodes, max_size=2))
+        | st.builds(Node, by_name=st.dictionaries(st.sampled_from("ba"), nodes), items=st.lists(nodes, max_size=1))
+    ),
+    max_leaves=4,
+)
+
+
+def list_unset(node: Node, path: tuple[str | int, ...] = ()) -> dict[tuple[str | int, ...], set[str]]:
+    unset = {path: Node.model_fields.keys() - node.model_fields_set}
+    for index, item in enumerate(node.items):
+        unset |= list_unset(item, (*path, "items", index))
+    for name, item in node.by_name.items():
+        unset |= list_unset(item, (*path, "by_name", name))
+    return unset
+
+
+@settings(max_examples=40)
+@given(NODES)
+def test_one_walk_records_and_restores_the_same_fields_as_paths(node: Node) -> None:
+    text = encode(node)
+    written = json.loads(text)
+    bitmap = record_unset(node, written, text)
+    assert bitmap is not None
+    assert bitmap == UnsetFields.from_names(list_unset(node), written, text)
+    received = Node.model_validate_json(text)
+    assert record_unset(received, written, text, raw=node) == bitmap
+    assert record_unset(received, written, text, edited=bitmap) == bitmap
+    restore_unset(received, bitmap)
+    assert list_unset(received) == list_unset(node)
