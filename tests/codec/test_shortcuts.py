@@ -17,13 +17,14 @@ from zoneinfo import ZoneInfo
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from pydantic import BaseModel
+from pydantic import BaseModel, RootModel
 
 from actorjobs._codec import redaction, url_credentials
 from actorjobs._codec.fields_set import record_unset, restore_unset
 from actorjobs._codec.json_text import TypeCodec, encode, parse
 from actorjobs._codec.redaction import Redactor, is_secret_name
 from actorjobs._codec.round_trip import find_change, is_exact_copy
+from actorjobs._codec.size_limits import MAX_DEPTH
 from actorjobs._model.unset_fields import UnsetFields
 from actorjobs.errors import PayloadInvalid
 
@@ -142,6 +143,8 @@ def walk_leaves(value: Any, names: tuple[str, ...]) -> Iterator[tuple[tuple[str,
 
 @settings(max_examples=200)
 @given(st.dictionaries(NAMES, JSON, max_size=3), st.frozensets(NAMES | st.just(""), max_size=2))
+@example({"note": [{"id": "a"}, {"card": "b"}]}, frozenset({"card"}))
+@example({"note": [{"id": "a"}, {"id": {"password": "b"}}]}, frozenset())
 def test_secrets_are_the_values_below_marked_and_secret_names(value: Any, marked: frozenset[str]) -> None:
     expected: set[str] = set()
     for names, leaf in walk_leaves(value, ("",)):
@@ -237,3 +240,23 @@ def test_one_walk_records_and_restores_the_same_fields_as_paths(node: Node) -> N
     assert record_unset(received, written, text, edited=bitmap) == bitmap
     restore_unset(received, bitmap)
     assert list_unset(received) == list_unset(node)
+
+
+class Line(BaseModel):
+    note: str = ""
+
+
+def test_root_models_in_a_list_keep_the_set_fields_of_their_roots() -> None:
+    lines = [RootModel[Line](Line()), RootModel[Line](Line(note=""))]
+    text = encode(lines)
+    written = json.loads(text)
+    assert record_unset(lines, written, text) == UnsetFields.from_names({(0,): {"note"}}, written, text)
+
+
+def test_flat_model_counts_toward_the_depth_limit() -> None:
+    value: Any = Line()
+    for _ in range(MAX_DEPTH - 1):
+        value = [value]
+    encode(value)
+    with pytest.raises(PayloadInvalid, match="nested more than"):
+        encode([value])
