@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 from actorjobs import _codec as codec
+from actorjobs._codec.round_trip import contains_records
 from actorjobs._jobs.handler.log_capture import is_capture_paused
 from actorjobs.telemetry.logs import enable_loggers
 
@@ -67,10 +69,10 @@ def _to_json_value(value: object) -> object:
         return value if -(1 << 63) <= value < 1 << 63 else repr(value)
     if isinstance(value, str):
         return codec.clip(value, MAX_TEXT_LENGTH)
-    try:
-        return codec.decode(codec.encode(value, limit=MAX_TEXT_LENGTH))
-    except Exception:  # `extra` can contain arbitrary objects.
-        return codec.clip(repr(value), MAX_TEXT_LENGTH)
+    with suppress(Exception):  # `extra` can contain arbitrary objects.
+        if not contains_records(value):  # A model's JSON can reveal the secret fields that its `repr` hides.
+            return codec.decode(codec.encode(value, limit=MAX_TEXT_LENGTH))
+    return codec.clip(repr(value), MAX_TEXT_LENGTH)
 
 
 def replay_record(fields: Mapping[str, Any]) -> None:
