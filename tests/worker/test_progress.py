@@ -154,12 +154,15 @@ async def test_outage_during_the_last_report_does_not_fail_the_run(make_runtime:
 
 async def test_handler_that_only_reports_progress_can_be_canceled(make_runtime: MakeRuntime) -> None:
     is_coalescing = asyncio.Event()
+    has_yielded: list[bool] = []
 
     @aj.job("progress:endless")
     async def endless(ctx: aj.JobContext) -> None:
         await report_rows(ctx)
-        is_coalescing.set()
-        while True:
+        asyncio.get_running_loop().call_soon(is_coalescing.set)
+        await ctx.progress(0.5, f"Row {ROWS}")
+        has_yielded.append(is_coalescing.is_set())
+        while has_yielded[0]:
             await ctx.progress(0.5, f"Row {ROWS}")
 
     async with make_runtime(endless, clock=aj.VirtualClock()) as runtime:
@@ -167,6 +170,7 @@ async def test_handler_that_only_reports_progress_can_be_canceled(make_runtime: 
         await is_coalescing.wait()
         await handle.cancel()
         run = await runtime.runs.wait(handle.id)
+    assert has_yielded == [True]
     assert (run.state, run.progress) == ("canceled", {"fraction": 0.5, "message": f"Row {ROWS}"})
 
 
