@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -77,6 +78,10 @@ def build(annotation: Any, item: object, neighbor: object) -> BaseModel:
         (SerializedVector, Vector([nan]), False),
         (Annotated[list[Any], PlainSerializer(lambda items: items[::-1])], [nan, 1.0], False),
         (Annotated[dict[str, Any], PlainSerializer(lambda items: {"new": items["old"]})], {"old": nan}, False),
+        (Annotated[list[list[float]], PlainSerializer(lambda rows: rows[::-1])], [[nan], [1.0]], False),
+        (Annotated[dict[int, float], PlainSerializer(lambda row: dict(sorted(row.items())))], {2: nan, 1: 1}, False),
+        (Annotated[dict[str, Any], PlainSerializer(lambda row: {"a": row})], {"a": 1, "b": nan}, False),
+        (re.Pattern, re.compile("[**********]"), True),
         (str, "\0", False),
     ],
 )
@@ -92,7 +97,7 @@ def test_neighbors_do_not_change_the_decision(annotation: Any, item: object, exp
 @pytest.mark.parametrize("neighbor", ["text", None])
 @pytest.mark.parametrize(("annotation", "item"), [(SecretStr, "made-up"), (Iterable[float], [nan])])
 def test_value_that_a_model_would_replace_is_rejected(annotation: Any, item: object, neighbor: object) -> None:
-    with pytest.raises(PayloadInvalid, match=r"meta\.item is of type"):
+    with pytest.raises(PayloadInvalid, match=r"meta\.item is (a secret|of type)"):
         encode(build(annotation, item, neighbor), what="meta")
 
 
