@@ -81,6 +81,7 @@ def build(annotation: Any, item: object, neighbor: object) -> BaseModel:
         (Annotated[list[list[float]], PlainSerializer(lambda rows: rows[::-1])], [[nan], [1.0]], False),
         (Annotated[dict[int, float], PlainSerializer(lambda row: dict(sorted(row.items())))], {2: nan, 1: 1}, False),
         (Annotated[dict[str, Any], PlainSerializer(lambda row: {"a": row})], {"a": 1, "b": nan}, False),
+        (Annotated[dict[str, Any], PlainSerializer(lambda row: {"a": "v1", "body": row})], {"a": nan}, False),
         (re.Pattern, re.compile("[**********]"), True),
         (str, "\0", False),
     ],
