@@ -32,6 +32,7 @@ from sqlalchemy.engine import URL
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, SQLAlchemyError
 from sqlalchemy.pool import NullPool, Pool, QueuePool, StaticPool
 
+from actorjobs._model.transaction import STORE_CONNECTION
 from actorjobs._store.backends.sqlite.errors import ERRORS, is_lock_error
 from actorjobs._store.backends.sqlite.file_info import NETWORK_FILE_SYSTEMS
 from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
@@ -395,6 +396,7 @@ def _create_engine(url: URL, lock_timeout: float, *, writer: bool = True, durabl
     add_functions: Any = dialect.on_connect()
 
     def on_connect(connection: sqlite3.Connection, record: Any) -> None:
+        record.info[STORE_CONNECTION] = True  # An inline store executes in the context of a handler.
         add_functions(connection)
         # Disable the driver's implicit transactions, because `on_begin` chooses when
         # and how to begin.
