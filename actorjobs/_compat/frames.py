@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 import threading
+import traceback
 from collections.abc import Generator
 from contextlib import contextmanager
 from types import FrameType
@@ -30,3 +31,13 @@ def inspect_threads() -> Generator[dict[int, FrameType]]:
         frames.clear()  # Break the reference cycle with the caller's frame.
         if should_pause:
             gc.enable()
+
+
+def format_thread_stack(thread_id: int, limit: int) -> str:
+    """Format the innermost `limit` frames of a thread."""
+    with inspect_threads() as frames:
+        if thread_id not in frames:
+            return "(no stack)"
+        stack = list(traceback.walk_stack(frames[thread_id]))[:limit]
+    # Formatting reads source files, which would prolong the pause of garbage collection.
+    return "".join(traceback.StackSummary.extract(reversed(stack)).format())

@@ -9,18 +9,15 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
-import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Executor
 from contextvars import copy_context
 from functools import partial
-from types import FrameType
 from typing import Any
 
 from anyio import CapacityLimiter
 
 from actorjobs import _codec as codec
-from actorjobs._compat.frames import inspect_threads
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
@@ -175,29 +172,6 @@ def _capture_result(work: Callable[[], Any]) -> tuple[Any, BaseException | None]
             return work(), None
     except BaseException as error:
         return None, error
-
-
-def frames_in_thread(ctx: JobContext[Any]) -> list[FrameType]:
-    """Return a `def` handler's stack, innermost last, or `[]` for other handlers."""
-    with inspect_threads() as threads:
-        # A loop variable could be left holding this function's frame, which would form a reference cycle.
-        stacks = [_find_handler_frames(innermost, ctx) for innermost in threads.values()]
-    for stack in stacks:
-        if stack:
-            return stack
-    return []
-
-
-def _find_handler_frames(innermost: FrameType, ctx: JobContext[Any]) -> list[FrameType]:
-    """Return the frames of one thread that belong to the handler of `ctx`, innermost last."""
-    frames: list[FrameType] = []
-    for frame, _ in traceback.walk_stack(innermost):
-        if frame.f_code is _capture_result.__code__:
-            thread_ctx = frame.f_locals["work"].args[-1]  # `handle` binds the context last.
-            if ctx in (thread_ctx, *thread_ctx.chunk):
-                return frames[::-1]
-        frames.append(frame)
-    return []
 
 
 def _with_middleware(

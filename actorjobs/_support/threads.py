@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import ContextVar
@@ -41,6 +42,7 @@ class ThreadCall(Generic[T]):
         self._state: Future[None] = Future()
         """The function's progress. `cancel()` succeeds only if it has not started."""
         self._results: list[T] = []
+        self.thread_id: int | None = None
 
     @property
     def was_skipped(self) -> bool:
@@ -76,6 +78,7 @@ class ThreadCall(Generic[T]):
 
     def _execute(self, work: Callable[[], T]) -> None:
         if self._state.set_running_or_notify_cancel():
+            self.thread_id = threading.get_ident()
             try:
                 self._results.append(work())
             finally:

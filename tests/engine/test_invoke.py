@@ -14,7 +14,7 @@ import pytest
 from anyio import CapacityLimiter
 
 import actorjobs as aj
-from actorjobs._engine.invoke import build_result, frames_in_thread, handle
+from actorjobs._engine.invoke import build_result, handle
 from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.dispatch.routing import find_override
 from actorjobs._jobs.middleware import CallNext, Hooks, Middleware
@@ -164,21 +164,6 @@ async def test_supervisor_repeats_the_call_with_an_unmodified_payload() -> None:
     vars(RecordingSupervisor(ctx))["run"] = call_twice
     await call(handler, ctx, {"items": ["validated"]}, decode=lambda: {"items": ["decoded"]})
     assert results == [["validated", "modified"], ["decoded", "modified"]]
-
-
-async def test_stack_of_a_def_handler_is_found_by_its_context_or_a_member_of_its_chunk() -> None:
-    def find_stacks() -> None:
-        for candidate in (ctx, ctx.chunk[0], new_context()):
-            stacks.append([frame.f_code.co_name for frame in frames_in_thread(candidate)][:3])
-
-    def handler() -> None:
-        find_stacks()
-
-    stacks: list[list[str]] = []
-    ctx = new_context()
-    ctx.chunk = [new_context()]
-    await call(handler, ctx)
-    assert stacks == [["invoke", "handler", "find_stacks"], ["invoke", "handler", "find_stacks"], []]
 
 
 async def test_call_with_members_has_a_result_or_an_error_for_each() -> None:

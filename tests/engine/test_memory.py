@@ -17,11 +17,9 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
-from actorjobs._engine.invoke import frames_in_thread
 from actorjobs.errors import LeaseLost
 from tests.conftest import MakeRuntime
 from tests.isolation import isolated_jobs
-from tests.support.engine import new_context
 from tests.support.waiting import until
 
 
@@ -175,14 +173,6 @@ async def test_settled_attempt_needs_no_garbage_collection(make_runtime: MakeRun
     async with make_runtime(job):
         await (await job.dispatch()).result(timeout=60)
         await wait_until_freed()
-
-
-def test_search_for_a_handlers_stack_needs_no_garbage_collection() -> None:
-    ctx = new_context()
-    reference = weakref.ref(ctx)
-    assert frames_in_thread(ctx) == []
-    del ctx
-    assert reference() is None
 
 
 async def test_context_that_outlives_its_attempt_is_still_fenced(make_runtime: MakeRuntime) -> None:

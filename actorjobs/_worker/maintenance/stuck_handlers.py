@@ -8,9 +8,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any
 
+from actorjobs._compat.frames import format_thread_stack
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.handler_call import Location
-from actorjobs._engine.invoke import frames_in_thread
 from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Services
 from actorjobs._worker.maintenance.task import MaintenanceTask
@@ -77,7 +77,10 @@ def _format_stack(attempt: RunningAttempt) -> str:
         return "(finished)"
     if call.location is Location.PROCESS:
         return "(in a child process)"
-    frames = frames_in_thread(attempt.ctx) or list(_walk_await_chain(call.task.get_coro()))
+    thread_ids = [thread.thread_id for thread in list(call.threads.calls) if thread.thread_id is not None]
+    if thread_ids:
+        return "\n".join(format_thread_stack(thread_id, STACK_FRAMES) for thread_id in thread_ids)
+    frames = list(_walk_await_chain(call.task.get_coro()))
     summary = traceback.StackSummary.extract((frame, frame.f_lineno) for frame in frames[-STACK_FRAMES:])
     return "".join(summary.format())
 

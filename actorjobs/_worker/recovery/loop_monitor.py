@@ -6,7 +6,6 @@ import asyncio
 import logging
 import threading
 import time
-import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
@@ -14,7 +13,7 @@ from types import FrameType
 from typing import Any
 
 from actorjobs._compat.asyncio import find_callback_context
-from actorjobs._compat.frames import inspect_threads
+from actorjobs._compat.frames import format_thread_stack, inspect_threads
 from actorjobs._support.debugger import detect_pause
 
 logger = logging.getLogger("actorjobs.worker")
@@ -81,7 +80,7 @@ class LoopMonitor:
                 "%s has blocked the event loop for %.1f s, so no other task can run. Stack:\n%s",
                 f"Run {culprit[0]} ({culprit[1]})" if culprit else "Unidentified code",
                 lag,
-                self._format_stack(),
+                format_thread_stack(self._thread_id, STACK_FRAMES),
             )
 
     def find_culprit(self) -> tuple[str, str] | None:
@@ -89,15 +88,6 @@ class LoopMonitor:
         with inspect_threads() as frames:
             context, name = _inspect_loop(self._loop, frames.get(self._thread_id))
         return self._find_blocking_run(context, name)
-
-    def _format_stack(self) -> str:
-        with inspect_threads() as frames:
-            frame = frames.get(self._thread_id)
-            if frame is None:
-                return "(no stack)"
-            stack = list(traceback.walk_stack(frame))[:STACK_FRAMES]
-        # Formatting reads source files, which would prolong the pause of garbage collection.
-        return "".join(traceback.StackSummary.extract(reversed(stack)).format())
 
 
 def _inspect_loop(loop: asyncio.AbstractEventLoop, frame: FrameType | None) -> tuple[Context | None, str | None]:

@@ -81,7 +81,7 @@ async def test_warning_ends_with_the_innermost_frames(
     block(clock, monitor, 2)
     functions = re.findall(r", line \d+, in (\w+)", caplog.text)
     assert len(functions) == STACK_FRAMES
-    assert functions[-3:] == ["block", "check", "_format_stack"]
+    assert functions[-3:] == ["block", "check", "format_thread_stack"]
 
 
 async def test_source_files_are_read_while_garbage_collection_is_enabled(

@@ -1,0 +1,52 @@
+"""The stack in the warning about a queue whose handlers are all stuck."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+import pytest
+
+import actorjobs as aj
+from actorjobs._worker.maintenance import stuck_handlers
+from tests.conftest import MakeRuntime
+from tests.support.waiting import until
+
+may_return = threading.Event()
+
+
+def call_slow_service() -> None:
+    stuck_handlers.LONG_SECONDS = 0  # The warning must not precede this call.
+    may_return.wait()
+
+
+@aj.job("stuck:handler")
+def in_handler() -> None:
+    call_slow_service()
+
+
+@aj.job("stuck:step")
+async def in_step(ctx: aj.DurableContext) -> None:
+    await ctx.step("call", call_slow_service)
+
+
+@aj.job("stuck:both")
+def in_step_of_def_handler(ctx: aj.DurableContext) -> None:
+    ctx.step_sync("call", call_slow_service)
+
+
+@pytest.mark.parametrize("job", [in_handler, in_step, in_step_of_def_handler])
+async def test_warning_shows_where_the_thread_is_blocked(
+    job: Any, make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(stuck_handlers, "CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(stuck_handlers, "LONG_SECONDS", 3600)
+    may_return.clear()
+    async with make_runtime(job, queues={"default": 1}):
+        try:
+            await job.dispatch()
+            await job.dispatch()
+            await until(lambda: "has no free slots" in caplog.text)
+        finally:
+            may_return.set()
+    assert "in call_slow_service" in caplog.text
