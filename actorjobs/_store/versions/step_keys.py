@@ -73,10 +73,8 @@ class _Children:
             self.newer = child.run
 
     def find(self, envelope: Envelope, key: EffectKey) -> _Child | None:
-        # In keys that were stored before schema 0003, only the digest covers the checkpoint.
-        for position in (key.position, key.without_checkpoint().position):
-            if (key.digest, position) in self.by_content:
-                return self.by_content[key.digest, position]
+        if (key.digest, key.position) in self.by_content:
+            return self.by_content[key.digest, key.position]
         if not self.by_content:
             return None
         if not is_partial(envelope):
