@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from actorjobs._codec import clear_frames, truncate_error
@@ -15,7 +15,6 @@ from actorjobs._codec.encryption import MISSING_KEY_DELAY
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import Retry, UncountedFailure, exceeds_max_elapsed, sole_error, to_timeout
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
-from actorjobs._support.frozen import frozen
 from actorjobs.errors import (
     AttemptCanceled,
     Cancel,
@@ -39,7 +38,7 @@ objects.
 """
 
 
-@frozen
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RetryBudget:
     """The inputs that decide whether and when a failed attempt is retried.
 

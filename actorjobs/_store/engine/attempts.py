@@ -108,7 +108,7 @@ class Attempts:
                 raise
             return await self.claim_due(requests, owner)
         if context.cipher.keys is not None:
-            context.cipher.decrypt_claims(results)
+            return [context.cipher.decrypt_claims(result) for result in results]
         return results
 
     async def _claim_unpartitioned(self, requests: Sequence[ClaimRequest], owner: str) -> list[ClaimResult]:

@@ -13,13 +13,14 @@ The `owner` of a value is the ID of its run, batch, or message, or the name of i
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final, TypeVar, cast
 
 import orjson
 
 from actorjobs._codec.encryption import Keys, is_encrypted
 from actorjobs._jobs.definition import Definition
-from actorjobs._model.claims import ClaimResult
+from actorjobs._model.claims import Claim, ClaimResult
 
 T = TypeVar("T", bound="str | None")
 R = TypeVar("R", bound=Mapping[str, Any])
@@ -100,14 +101,13 @@ class Cipher:
         owner = str(row.get("run_id") or row.get("id") or row.get("name"))
         return {**row, **{name: self.decrypt(owner, row[name]) for name in ENCRYPTABLE if row.get(name)}}
 
-    def decrypt_claims(self, results: Sequence[ClaimResult]) -> None:
-        """Decrypt claims in place, because copying is slower than the decryption."""
-        claims: list[Any] = [run for result in results for claim in result.claims for run in (claim, *claim.followers)]
-        for claim in claims:
-            claim.payload = self.decrypt(claim.run_id, claim.payload)
-            if claim.constructor_args or claim.meta or claim.checkpoint:
-                for name in ("constructor_args", "meta", "checkpoint"):
-                    setattr(claim, name, self.decrypt(claim.run_id, getattr(claim, name)))
+    def decrypt_claims(self, result: ClaimResult) -> ClaimResult:
+        return replace(result, claims=[self._decrypt_claim(claim) for claim in result.claims])
+
+    def _decrypt_claim(self, claim: Claim) -> Claim:
+        names = ("payload", "constructor_args", "meta", "checkpoint")
+        values: dict[str, Any] = {name: self.decrypt(claim.run_id, getattr(claim, name)) for name in names}
+        return replace(claim, **values, followers=tuple(map(self._decrypt_claim, claim.followers)))
 
 
 def _extract_fields(text: str, paths: Sequence[str]) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Final, cast
 
 from pydantic_core import to_jsonable_python
@@ -15,7 +16,6 @@ from actorjobs._jobs.subscriptions import is_pattern
 from actorjobs._model.durable import GENERATED_KEY
 from actorjobs._model.run import After, Envelope
 from actorjobs._runtime.runtime import Runtime, get_definitions
-from actorjobs._support.frozen import frozen
 from actorjobs.errors import ActorJobsError, PayloadInvalid, UnknownJob
 from actorjobs.integrations.celery._names import get_celery_queue, job_name, queue_name
 from actorjobs.integrations.celery._tasks.execute import calls_task, get_celery_app, has_time_limits
@@ -28,7 +28,7 @@ MAX_RUNS: Final = 1000
 """The limit on runs per message, so that one message cannot stall the others."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PlannedRun:
     """A run and the errbacks that start if it fails permanently."""
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from textwrap import indent
 from typing import Final
 
-from actorjobs._support.frozen import frozen
 from actorjobs._support.text import one_line
 from actorjobs.integrations.celery._migration.schedules import GeneratedSchedule
 from actorjobs.integrations.celery._migration.tasks import GeneratedJob
@@ -27,7 +27,7 @@ _GRACE: Final = "24 * 3600"
 _OBSERVERS: Final = f"[{INTEGRATION_MODULE}.CeleryObserver(celery_app)]"
 
 
-@frozen
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ModuleContents:
     """The contents of a generated module.
 

@@ -8,13 +8,13 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Final, cast
 
 from celery import Celery
 from celery.schedules import crontab
 
 import actorjobs
-from actorjobs._support.frozen import frozen
 from actorjobs.integrations.celery._fields import CeleryJSON
 from actorjobs.integrations.celery._migration.layout import (
     ModuleContents,
@@ -46,7 +46,7 @@ _RESULT_TASKS: Final = {_CLEANUP, "celery.accumulate", "celery.chord_unlock"}
 _CANVAS_TASKS: Final = {"celery.chunks", "celery.map", "celery.starmap"}
 
 
-@frozen
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Migration:
     """A generated module and the notes to review before using it.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, Final
 
 from celery.schedules import crontab, maybe_schedule, schedule
@@ -11,7 +12,6 @@ from celery.schedules import crontab, maybe_schedule, schedule
 from actorjobs._compat.celery import get_cron_field
 from actorjobs._model.cron import Cron
 from actorjobs._support.clock import MAX_DURATION
-from actorjobs._support.frozen import frozen
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations.celery._migration.notes import Kind, Note
 from actorjobs.integrations.celery._migration.tasks import get_broker
@@ -35,7 +35,7 @@ _ENTRY_KEYS: Final = {
 """The keys that Celery's own scheduler accepts in a beat entry."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True, kw_only=True)
 class GeneratedSchedule:
     """A generated schedule, whose `queue` is `None` if it uses the job's queue."""
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from inspect import Parameter
 from typing import Any, Final
 
 from actorjobs._compat.celery import dumps_pydantic_models
 from actorjobs._jobs.subscriptions import is_pattern
 from actorjobs._support.clock import MAX_DURATION
-from actorjobs._support.frozen import frozen
 from actorjobs.integrations.celery._migration.notes import Kind, Note
 from actorjobs.integrations.celery._migration.text import INDENT, INTEGRATION_MODULE, literal, quote, wrap_items
 from actorjobs.integrations.celery._names import get_celery_queue, get_route, job_name, queue_name
@@ -41,7 +41,7 @@ _ABOUT_COROUTINES: Final = (
 )
 
 
-@frozen
+@dataclass(frozen=True, slots=True, kw_only=True)
 class GeneratedJob:
     """A generated job, where `name` is the name of its function."""
 

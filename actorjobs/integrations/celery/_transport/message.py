@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from typing import Any, Final, cast
@@ -14,7 +15,6 @@ from kombu.utils.json import dumps
 from pydantic_core import to_jsonable_python
 
 from actorjobs._support.clock import MAX_DURATION
-from actorjobs._support.frozen import frozen
 from actorjobs.errors import PayloadInvalid
 from actorjobs.integrations.celery._transport.compression import decompress
 from actorjobs.integrations.celery._transport.consumer import Message
@@ -45,7 +45,7 @@ _CANVAS: Final = {"celery.group", "celery.chord", "celery.chain"}
 """The task names of signatures that combine several tasks."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Call:
     """A call to a Celery task.
 
