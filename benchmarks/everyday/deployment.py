@@ -225,7 +225,7 @@ def stop(process: Process) -> None:
     """Terminate a process, and kill whatever is left of its tree after `STOP_SECONDS`."""
     if process.poll() is not None:
         return
-    pids = machine.process_tree(process.pid, machine.processes())
+    pids = machine.process_tree(process.pid)
     process.terminate()
     with suppress(subprocess.TimeoutExpired):
         process.wait(STOP_SECONDS)

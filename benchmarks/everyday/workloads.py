@@ -91,7 +91,7 @@ def children(system: System, size: Size) -> Turns:
             deployment.request(client, size.scaled(400))  # Running copies some of the shared pages.
             deployment.wait_until_succeeded(worker)
             memory = machine.anonymous_megabytes(worker.pid)
-            measured = pids.intersection(machine.process_tree(worker.pid, machine.processes())) - {worker.pid}
+            measured = pids.intersection(machine.process_tree(worker.pid)) - {worker.pid}
             deployment.check(len(measured) == CHILDREN, f"Expected {CHILDREN} live children, got {len(measured)}.")
             stop(worker)
             yield {"memory, MB": memory, "CPU until all children work, s": cpu}

@@ -85,8 +85,7 @@ class Server:
         """Send SIGKILL to all of the server's processes, and wait until they have exited."""
         roots = self._running_pids()
         _signal_all(roots, signal.SIGSTOP)  # A stopped server cannot fork while its children are listed.
-        processes = machine.processes()
-        pids = [pid for root in roots for pid in machine.process_tree(root, processes)]
+        pids = [pid for root in roots for pid in machine.process_tree(root)]
         _signal_all(pids, signal.SIGKILL)
         while any(_command_line(pid) for pid in pids):
             await asyncio.sleep(0.05)

@@ -123,11 +123,11 @@ def trial(kind: str, rows: int) -> tuple[float, float]:
         worker.send_signal(signal.SIGSTOP)
         try:
             dispatch(kind, WARM_UP_ROWS, total, env)
-            before = machine.cpu_seconds(worker.pid, machine.processes())
+            before = machine.precise_cpu_seconds(worker.pid)
         finally:
             worker.send_signal(signal.SIGCONT)
         wait_for_rows(database, total, worker)
-        seconds = machine.cpu_seconds(worker.pid, machine.processes()) - before
+        seconds = machine.precise_cpu_seconds(worker.pid) - before
         written = database.execute("SELECT number, xmin::text FROM lines ORDER BY number").fetchall()
     if [number for number, _ in written] != list(range(total)):
         raise SystemExit(f"Expected {kind} to write each of {total} rows once, but rows are missing or repeated.")

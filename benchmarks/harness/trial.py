@@ -192,7 +192,7 @@ class Trial:
         """Terminate the worker, and kill any processes left after `STOP_SECONDS`."""
         if self._worker is None:
             return
-        pids = machine.process_tree(self._worker.pid, machine.processes())
+        pids = machine.process_tree(self._worker.pid)
         self._worker.terminate()
         with suppress(subprocess.TimeoutExpired):
             self._worker.wait(STOP_SECONDS)

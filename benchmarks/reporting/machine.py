@@ -1,29 +1,16 @@
-"""Read process statistics and machine details from /proc."""
+"""Read process statistics and machine details. Some figures require Linux."""
 
 from __future__ import annotations
 
 import os
 import platform
 import time
-from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-_TICKS = os.sysconf("SC_CLK_TCK")
-_TCP_LISTEN = "0A"
-"""The state of a listening socket in /proc/net/tcp."""
-
-
-@dataclass(frozen=True, slots=True)
-class Process:
-    """A process and its CPU seconds. `children` covers only reaped child processes."""
-
-    command: str
-    parent: int
-    cpu: float
-    children: float
+import psutil
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,47 +25,17 @@ class Cpu:
         return Cpu(self.worker - earlier.worker, self.broker - earlier.broker, self.database - earlier.database)
 
 
-def parse_stat(text: str) -> Process:
-    """Parse /proc/<pid>/stat, whose command field may contain spaces and parentheses."""
-    opening = text.index("(")
-    closing = text.rindex(")")
-    fields = text[closing + 2 :].split()
-    user, system, dead_user, dead_system = (int(field) / _TICKS for field in fields[11:15])
-    return Process(text[opening + 1 : closing], int(fields[1]), user + system, dead_user + dead_system)
-
-
-def processes() -> dict[int, Process]:
-    """Return all processes on this machine, keyed by PID."""
-    by_pid: dict[int, Process] = {}
-    for path in Path("/proc").iterdir():
-        if path.name.isdigit():
-            with suppress(OSError):  # The process may have exited.
-                by_pid[int(path.name)] = parse_stat((path / "stat").read_text(encoding="utf-8", errors="replace"))
-    return by_pid
-
-
-def process_tree(root: int, all_processes: Mapping[int, Process]) -> list[int]:
+def process_tree(root: int) -> list[int]:
     """Return the PIDs of a process and all of its descendants."""
-    pids: list[int] = []
-    pending = [root]
-    while pending:
-        pid = pending.pop()
-        if pid in all_processes:
-            pids.append(pid)
-            pending += [child for child, process in all_processes.items() if process.parent == pid]
-    return pids
-
-
-def cpu_seconds(root: int | None, all_processes: Mapping[int, Process]) -> float:
-    """Return the CPU seconds of a process tree, including exited descendants."""
-    pids = [] if root is None else process_tree(root, all_processes)
-    return sum(all_processes[pid].cpu + all_processes[pid].children for pid in pids)
+    try:
+        return [root, *(child.pid for child in psutil.Process(root).children(recursive=True))]
+    except psutil.NoSuchProcess:
+        return []
 
 
 def cpu(*, worker: int | None, broker: int | None, database: int | None) -> Cpu:
     """Return the CPU time that these process trees have used so far."""
-    now = processes()
-    return Cpu(cpu_seconds(worker, now), cpu_seconds(broker, now), cpu_seconds(database, now))
+    return Cpu(*(0.0 if root is None else precise_cpu_seconds(root) for root in (worker, broker, database)))
 
 
 def precise_cpu_seconds(*roots: int) -> float:
@@ -86,18 +43,18 @@ def precise_cpu_seconds(*roots: int) -> float:
 
     Only the time of exited descendants is still rounded.
     """
-    all_processes = processes()
     seconds = 0.0
-    for pid in (pid for root in roots for pid in process_tree(root, all_processes)):
-        with suppress(OSError):  # The process may have exited.
+    for pid in (pid for root in roots for pid in process_tree(root)):
+        with suppress(OSError, psutil.NoSuchProcess):
             clock = (~pid << 3) | 2  # The ID that clock_getcpuclockid(3) returns.
-            seconds += time.clock_gettime(clock) + all_processes[pid].children
+            times = psutil.Process(pid).cpu_times()
+            seconds += time.clock_gettime(clock) + times.children_user + times.children_system
     return seconds
 
 
 def voluntary_switches(root: int) -> dict[str, int]:
     """Return how often each thread of a process tree has blocked, keyed by thread ID."""
-    threads = [path for pid in process_tree(root, processes()) for path in Path(f"/proc/{pid}/task").glob("*")]
+    threads = [path for pid in process_tree(root) for path in Path(f"/proc/{pid}/task").glob("*")]
     counts = {thread.name: _value(f"{thread}/status", "voluntary_ctxt_switches") for thread in threads}
     return {thread: int(count) for thread, count in counts.items() if count}
 
@@ -107,14 +64,8 @@ def find_listener(port: int) -> int | None:
 
     The result is `None` if the server runs on another machine or as another user.
     """
-    sockets = {f"socket:[{inode}]" for inode in _listening(port)}
-    holders = [pid for pid in processes() if sockets & set(_open_files(pid))] if sockets else []
-    return min(holders, default=None)
-
-
-def _listening(port: int) -> set[str]:
-    lines = [line.split() for path in ("tcp", "tcp6") for line in _lines(Path("/proc/net") / path)[1:]]
-    return {line[9] for line in lines if line[3] == _TCP_LISTEN and int(line[1].rsplit(":", 1)[1], 16) == port}
+    sockets = [sock for sock in psutil.net_connections("tcp") if sock.status == psutil.CONN_LISTEN]
+    return min((sock.pid for sock in sockets if sock.pid and sock.laddr and sock.laddr.port == port), default=None)
 
 
 def _lines(path: Path) -> list[str]:
@@ -124,31 +75,24 @@ def _lines(path: Path) -> list[str]:
         return []
 
 
-def _open_files(pid: int) -> Iterator[str]:
-    with suppress(OSError):  # The process may have exited or belong to another user.
-        for path in Path(f"/proc/{pid}/fd").iterdir():
-            with suppress(OSError):
-                yield str(path.readlink())
-
-
 def peak_megabytes(root: int) -> float:
     """Return the sum of the peak resident memory of each process in the tree."""
-    return sum(_status(pid, "VmHWM") for pid in process_tree(root, processes()))
+    return sum(_status(pid, "VmHWM") for pid in process_tree(root))
 
 
 def megabytes(root: int) -> float:
     """Return the current resident memory of the process tree."""
-    return sum(_status(pid, "VmRSS") for pid in process_tree(root, processes()))
+    return sum(_status(pid, "VmRSS") for pid in process_tree(root))
 
 
 def proportional_megabytes(root: int) -> float:
     """Return the tree's proportional set size, which counts shared memory only once."""
-    return sum(_megabytes(f"/proc/{pid}/smaps_rollup", "Pss") for pid in process_tree(root, processes()))
+    return sum(_megabytes(f"/proc/{pid}/smaps_rollup", "Pss") for pid in process_tree(root))
 
 
 def anonymous_megabytes(root: int) -> float:
     """Return the tree's memory without mapped files, counting shared pages only once."""
-    return sum(_megabytes(f"/proc/{pid}/smaps_rollup", "Pss_Anon") for pid in process_tree(root, processes()))
+    return sum(_megabytes(f"/proc/{pid}/smaps_rollup", "Pss_Anon") for pid in process_tree(root))
 
 
 def _status(pid: int, name: str) -> float:

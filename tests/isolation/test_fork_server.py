@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 import actorjobs as aj
@@ -120,7 +121,7 @@ async def app(tmp_path: Path, sqlite_url: str) -> AsyncIterator[App]:
 
 
 def parent_of(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+    return psutil.Process(pid).ppid()
 
 
 def descriptors_of(pid: int) -> set[str]:

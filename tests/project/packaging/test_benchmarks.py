@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import socket
 import string
@@ -27,7 +26,7 @@ from benchmarks.harness.plan import ROOT, Message, Plan, ProduceRequest
 from benchmarks.harness.producer import produce
 from benchmarks.harness.recorder import Recorder, Recording
 from benchmarks.harness.workloads import WORKLOADS, Size, lateness, quantile
-from benchmarks.reporting.machine import Cpu, Process, cpu_seconds, find_listener, parse_stat, process_tree, processes
+from benchmarks.reporting.machine import Cpu, find_listener
 from benchmarks.reporting.plot import chart
 from benchmarks.reporting.report import Measurement, Report, format_ratio, format_values, render, table
 from benchmarks.systems import POSTGRESQL, RABBITMQ, SYSTEMS, actorjobs_systems, reference_systems
@@ -160,33 +159,6 @@ def test_quantiles_and_early_starts() -> None:
 def test_slow_systems_get_fewer_runs() -> None:
     assert Size(runs=1000).runs_for(SYSTEMS["saq"]) == 150
     assert Size(runs=1).runs_for(SYSTEMS["saq"]) == 1
-
-
-def test_parse_stat_accepts_any_command_name() -> None:
-    rest = " ".join(["S", "41", *["0"] * 9, "200", "100", "50", "0"])
-    assert parse_stat(f"42 (odd) name) {rest}").command == "odd) name"
-    process = parse_stat(f"42 (beam.smp) {rest}")
-    assert (process.command, process.parent) == ("beam.smp", 41)
-    assert math.isclose(process.cpu, 6 * process.children)
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks read /proc")
-def test_process_tree_includes_all_descendants() -> None:
-    def process(parent: int) -> Process:
-        return Process("python", parent, 0.0, 0.0)
-
-    assert sorted(process_tree(2, {1: process(0), 2: process(1), 3: process(2), 4: process(3), 5: process(1)})) == [
-        2,
-        3,
-        4,
-    ]
-    assert process_tree(99, processes()) == [] or 99 in processes()
-
-
-def test_cpu_seconds_include_exited_children() -> None:
-    by_pid = {1: Process("a", 0, 1.0, 10.0), 2: Process("b", 1, 2.0, 20.0), 3: Process("c", 0, 4.0, 40.0)}
-    assert cpu_seconds(1, by_pid) == 33.0
-    assert cpu_seconds(None, by_pid) == cpu_seconds(9, by_pid) == 0.0
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks read /proc")
