@@ -493,17 +493,6 @@ def wait_interruptibly(future: futures.Future[T]) -> T:
     return future.result()
 
 
-def install_interrupt(handler: Callable[..., None]) -> Callable[[], None] | None:
-    """Return a function that runs `handler` in this thread, even during a system call.
-
-    It uses SIGUSR1, so the result is `None` on Windows and outside the main thread.
-    """
-    if sys.platform != "win32" and threading.current_thread() is threading.main_thread():
-        signal.signal(signal.SIGUSR1, handler)
-        return partial(signal.pthread_kill, threading.get_ident(), signal.SIGUSR1)
-    return None
-
-
 # ---- Child processes ----
 
 if sys.platform == "win32":

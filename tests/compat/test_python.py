@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import time
 from contextvars import ContextVar
 from pathlib import Path
 
 import pytest
 
 from actorjobs._compat.asyncio import find_callback_context, get_awaited_future, get_loop_descriptors, is_in_timeout
+from actorjobs._compat.interrupts import raise_after
 from actorjobs._compat.processes import get_base_executable
 from tests.compat.support import run_python
 
@@ -122,3 +124,13 @@ def test_records_below_the_level_are_intercepted() -> None:
         logger.error("error")
     """
     assert run_python(code) == ["info", "error"]
+
+
+async def test_exception_is_raised_in_another_thread() -> None:
+    def spin() -> None:
+        with raise_after(0, LookupError):
+            while True:
+                time.sleep(0.001)
+
+    with pytest.raises(LookupError):
+        await asyncio.to_thread(spin)

@@ -65,7 +65,7 @@ def test_platform_differences_are_in_one_module() -> None:
         source = path.read_text(encoding="utf-8")
         if source.count("sys.platform") > 1 if POSIX_ONLY in source else PLATFORM_SPECIFIC.search(source):
             modules.add(path.relative_to(PACKAGE).as_posix())
-    assert modules == {"_support/platform.py"}
+    assert modules == {"_support/platform.py", "_compat/interrupts.py"}  # `_compat` is below `_support`.
 
 
 def test_a_job_runs_on_postgres_without_posix_apis(postgres_url: str) -> None:
