@@ -33,13 +33,6 @@ def wait_for(check: Callable[[], object], seconds: float = TIMEOUT_SECONDS) -> N
         time.sleep(0.05)
 
 
-def is_running(pid: str) -> bool:
-    try:
-        return Path("/proc", pid, "stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except OSError:
-        return False
-
-
 def test_dispatch_execute_inspect_and_change_runs(shell: Shell, cli: Cli) -> None:
     first = cli.json("dispatch", "mail:welcome", '{"email": "ada"}', "--key", "k1")
     duplicate = cli.json("dispatch", "mail:welcome", '{"email": "ada"}', "--key", "k1")
@@ -392,7 +385,7 @@ def test_subprocesses_of_handlers_exit_with_the_worker(shell: Shell, cli: Cli) -
     output, _ = worker.communicate(timeout=300)
     assert worker.returncode == 0, output
     started = [path.name.partition("-")[2] for path in shell.directory.glob("started-*")]
-    assert not [pid for pid in started if is_running(pid)]
+    assert not [pid for pid in started if is_alive(int(pid))]
     assert cli.json("runs", "count")["queued"] == 1
 
 
