@@ -28,8 +28,9 @@ from benchmarks.everyday.deployment import (
     stop,
 )
 from benchmarks.everyday.protocol import LOG_LINES, STORM_ATTEMPTS
-from benchmarks.everyday.wire import counting_proxy
+from benchmarks.everyday.wire import StatementCounter
 from benchmarks.harness import servers
+from benchmarks.harness.delay import in_background
 from benchmarks.harness.trial import TrialFailed
 from benchmarks.reporting import machine
 from benchmarks.systems import MARIADB, POSTGRESQL, RABBITMQ, SQLITE
@@ -145,7 +146,7 @@ def _measure_requests(
 
     server = _postgres_pid()
     # A separate client uses the proxy, so that the proxy does not affect the CPU time.
-    with counting_proxy(deployment.settings.store) as proxy:
+    with in_background(StatementCounter(deployment.settings.store)) as proxy:
         counted = deployment.start(command, store=proxy.url)
         measured(counted, 20)
         time.sleep(SETTLE_SECONDS)
@@ -436,7 +437,7 @@ def limits(command: str, system: System, size: Size, *, queues: int, ordered: bo
     count = queues * size.scaled(16 // queues)  # Every turn uses every queue.
     with deploy(system, POSTGRESQL, limited_queues=queues, is_ordered=ordered) as deployment:
         # Separate processes use the proxy, so that the proxy does not affect the CPU time.
-        with counting_proxy(deployment.settings.store) as proxy:
+        with in_background(StatementCounter(deployment.settings.store)) as proxy:
             client, worker = warm_up(proxy.url)
             round_trips = proxy.round_trips
             statements = proxy.statements

@@ -13,9 +13,10 @@ from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
 from benchmarks.everyday.__main__ import build_rows, measure
 from benchmarks.everyday.collector import Collector
 from benchmarks.everyday.deployment import ACTORJOBS, HUEY, Deployment, System, deploy
-from benchmarks.everyday.wire import counting_proxy
+from benchmarks.everyday.wire import StatementCounter
 from benchmarks.everyday.workloads import WORKLOADS, Size, Turns, Workload, duplicates, production, progress
 from benchmarks.harness import servers
+from benchmarks.harness.delay import in_background
 from benchmarks.harness.plan import ROOT
 from benchmarks.harness.trial import TrialFailed
 from benchmarks.systems import POSTGRESQL, SQLITE
@@ -55,7 +56,10 @@ def test_rows_have_the_ratio_and_the_peers() -> None:
 
 
 def test_proxy_counts_each_statement_once(postgres_server: str) -> None:
-    with counting_proxy(postgres_server) as proxy, psycopg.connect(proxy.url, autocommit=True) as connection:
+    with (
+        in_background(StatementCounter(postgres_server)) as proxy,
+        psycopg.connect(proxy.url, autocommit=True) as connection,
+    ):
         with connection.transaction():
             connection.execute("SELECT repeat('C', 100000) FROM generate_series(1, %s::integer)", [3])
         assert proxy.statements == 3
@@ -64,7 +68,10 @@ def test_proxy_counts_each_statement_once(postgres_server: str) -> None:
 
 
 def test_proxy_counts_one_round_trip_for_statements_that_are_sent_together(postgres_server: str) -> None:
-    with counting_proxy(postgres_server) as proxy, psycopg.connect(proxy.url, autocommit=True) as connection:
+    with (
+        in_background(StatementCounter(postgres_server)) as proxy,
+        psycopg.connect(proxy.url, autocommit=True) as connection,
+    ):
         before = proxy.round_trips
         connection.execute("SELECT repeat('C', 100000); SELECT 2")
         connection.execute("SELECT 3")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator
-from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -14,6 +14,7 @@ from sqlalchemy.engine import make_url
 
 from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import SystemClock
+from tests.support.rabbitmq.proxy import Proxy, read_chunks
 
 F = TypeVar("F", bound=Callable[..., Awaitable[None]])
 
@@ -72,12 +73,11 @@ def operation(variant: str = "", *, size: int = 12, at_most: int | None = None, 
 
 
 async def count_round_trips(url: str, perform: Callable[[Trial], Awaitable[None]], size: int) -> int:
-    proxy = CountingProxy(url)
     namespace = f"trial-{os.urandom(6).hex()}"
-    async with proxy.serve() as proxy_url:
+    async with CountingProxy(url) as proxy:
         # A virtual clock would hide the queries for the server's time.
-        store = await open_store(proxy_url, namespace=namespace, clock=SystemClock())
-        trial = Trial(size=size, url=proxy_url, namespace=namespace, store=store, proxy=proxy)
+        store = await open_store(proxy.url, namespace=namespace, clock=SystemClock())
+        trial = Trial(size=size, url=proxy.url, namespace=namespace, store=store, proxy=proxy)
         try:
             await store.open()
             await perform(trial)
@@ -86,34 +86,20 @@ async def count_round_trips(url: str, perform: Callable[[Trial], Awaitable[None]
     return trial.round_trips
 
 
-class CountingProxy:
+class CountingProxy(Proxy):
     """A proxy that counts requests by parsing the protocol, so that timing cannot matter."""
 
     def __init__(self, url: str) -> None:
-        self.round_trips = 0
-        self._url = make_url(url)
         self._is_postgres = url.startswith("postgres")
-
-    @asynccontextmanager
-    async def serve(self) -> AsyncGenerator[str]:
-        """Yield the URL of the proxy."""
-        tasks: list[asyncio.Task[None]] = []
-        server = await asyncio.start_server(
-            lambda reader, writer: tasks.append(asyncio.create_task(self._connect(reader, writer))), "127.0.0.1", 0
-        )
         query = {"sslmode": "disable"} if self._is_postgres else {}
-        url = self._url.set(host="127.0.0.1", port=server.sockets[0].getsockname()[1], query=query)
-        try:
-            yield url.render_as_string(hide_password=False)
-        finally:
-            server.close()
-            await asyncio.gather(*tasks)
+        super().__init__(make_url(url).set(query=query).render_as_string(hide_password=False))
+        self.round_trips = 0
 
-    async def _connect(self, from_client: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
-        port = self._url.port or (5432 if self._is_postgres else 3306)
-        from_server, server = await asyncio.open_connection(self._url.host, port)
-        requests = self._read_postgres(from_client) if self._is_postgres else self._read_mysql(from_client)
-        await asyncio.gather(_forward(requests, server), _forward(_read_chunks(from_server), client))
+    def read_messages(
+        self, from_client: asyncio.StreamReader, from_server: asyncio.StreamReader, client: asyncio.StreamWriter
+    ) -> tuple[AsyncIterator[bytes], AsyncIterator[bytes]]:
+        read_requests = self._read_postgres if self._is_postgres else self._read_mysql
+        return read_requests(from_client), read_chunks(from_server)
 
     async def _read_postgres(self, reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
         """Count each Query, and each Sync after an Execute. Preparing is a one-time cost."""
@@ -130,14 +116,3 @@ class CountingProxy:
         while header := await reader.readexactly(4):
             self.round_trips += header[3] == 0
             yield header + await reader.readexactly(int.from_bytes(header[:3], "little"))
-
-
-async def _read_chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
-    while chunk := await reader.read(65536):
-        yield chunk
-
-
-async def _forward(chunks: AsyncIterator[bytes], writer: asyncio.StreamWriter) -> None:
-    with closing(writer), suppress(OSError, asyncio.IncompleteReadError):
-        async for chunk in chunks:
-            writer.write(chunk)

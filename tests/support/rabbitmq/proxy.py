@@ -6,7 +6,7 @@ import asyncio
 import socket
 import struct
 import time
-from collections.abc import Coroutine
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
 from types import TracebackType
@@ -133,6 +133,12 @@ class Proxy:
 
     # --- forwarding ---------------------------------------------------------------------------------------------
 
+    def read_messages(
+        self, from_client: asyncio.StreamReader, from_server: asyncio.StreamReader, client: asyncio.StreamWriter
+    ) -> tuple[AsyncIterator[bytes], AsyncIterator[bytes]]:
+        """Return the data to forward to the server and to the client. A subclass can parse it."""
+        return read_chunks(from_client), read_chunks(from_server)
+
     def _listen(self) -> None:
         if self._placeholder is not None:
             self._placeholder.close()
@@ -161,9 +167,10 @@ class Proxy:
         self._connections.add(connection)
         try:
             from_server, connection.server = await asyncio.open_connection(*self._target)
+            requests, responses = self.read_messages(from_client, from_server, client)
             async with asyncio.TaskGroup() as group:
-                group.create_task(_forward(from_client, connection.server, self._to_server, connection))
-                group.create_task(_forward(from_server, client, self._to_client, connection))
+                group.create_task(_forward(requests, connection.server, self._to_server, connection))
+                group.create_task(_forward(responses, client, self._to_client, connection))
         except OSError:  # The server is unreachable.
             pass
         finally:
@@ -171,8 +178,13 @@ class Proxy:
             connection.reset()
 
 
+async def read_chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
+    while chunk := await reader.read(CHUNK):
+        yield chunk
+
+
 async def _forward(
-    source: asyncio.StreamReader, sink: asyncio.StreamWriter, direction: _Direction, connection: _Connection
+    source: AsyncIterator[bytes], sink: asyncio.StreamWriter, direction: _Direction, connection: _Connection
 ) -> None:
     arrived: asyncio.Queue[tuple[float, bytes | None]] = asyncio.Queue()
     async with asyncio.TaskGroup() as group:
@@ -180,15 +192,17 @@ async def _forward(
         group.create_task(_deliver(arrived, sink, direction, connection))
 
 
-async def _receive(source: asyncio.StreamReader, arrived: asyncio.Queue[tuple[float, bytes | None]]) -> None:
+async def _receive(source: AsyncIterator[bytes], arrived: asyncio.Queue[tuple[float, bytes | None]]) -> None:
     """Queue chunks until EOF, which is queued as `b""`, or a reset, queued as `None`."""
-    chunk: bytes | None = b"-"
-    while chunk:
-        try:
-            chunk = await source.read(CHUNK)
-        except OSError:
-            chunk = None
-        arrived.put_nowait((asyncio.get_running_loop().time(), chunk))
+    now = asyncio.get_running_loop().time
+    try:
+        with suppress(asyncio.IncompleteReadError):  # A subclass has read up to the EOF.
+            async for chunk in source:
+                arrived.put_nowait((now(), chunk))
+    except OSError:
+        arrived.put_nowait((now(), None))
+    else:
+        arrived.put_nowait((now(), b""))
 
 
 async def _deliver(
