@@ -8,6 +8,7 @@ The system name `actorjobs postgresql@COMMIT` selects actorjobs at that commit. 
 is skipped, with a reason, if it is not installed or its server is missing.
 
 `--write` updates the tables in benchmarks/README.md and the chart in the main README.
+The `noop` tables have their own date, so that the chart can be remeasured alone.
 `--from` loads the results from files instead of measuring.
 
 `--round-trip MS` puts a proxy with that latency in front of every server. `--write` then
@@ -119,8 +120,12 @@ def write(report: Report) -> None:
     if report.round_trip_ms:
         write_tables(render(report), f"table at {report.round_trip_ms:g} ms")
         return
-    write_tables(render(report), "table")
-    if "noop" in report.workloads():
+    noop = [trial for trial in report.measured if trial.workload == "noop"]
+    others = [trial for trial in report.measured if trial.workload != "noop"]
+    if others:
+        write_tables(render(replace(report, measured=others)), "table")
+    if noop:
+        write_tables(render(replace(report, measured=noop)), "table of noop")
         CHART.write_text(chart(report), encoding="utf-8")
         print_line(f"Updated {CHART}")
 

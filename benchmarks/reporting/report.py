@@ -1,10 +1,10 @@
-"""Store results as JSON, and render them as tables of medians, ranges and ratios."""
+"""Store results as JSON, and render them as tables of medians and ratios."""
 
 from __future__ import annotations
 
 import json
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -13,11 +13,13 @@ from benchmarks.harness.workloads import WORKLOADS, Metric, Results
 from benchmarks.systems import find_system
 
 EQUAL_FACTOR = 1.25
+MAX_METRICS = 4
+"""The number of metrics that fit in a table on GitHub without scrolling."""
 NOTE = (
-    "Each value is the median of {repeats} alternating trials, with the range in parentheses. "
+    "Each value is the median of {repeats} alternating trials, and † marks trials that differ by 25% or more. "
     "Differences under 25% count as equal."
 )
-RATIOS = "The × columns divide a system's result by the result for actorjobs on the same servers."  # noqa: RUF001
+RATIOS = "A ratio in parentheses divides a system's result by the result for actorjobs on the same servers."
 _NONE = "-"
 
 
@@ -124,16 +126,14 @@ def format_values(values: Sequence[float], digits: int) -> str:
     return f"{median} ({min(values):,.{digits}f}–{max(values):,.{digits}f})"  # noqa: RUF001
 
 
-def format_ratio(ratio: float | None) -> str:
-    if ratio is None:
-        return _NONE
+def format_ratio(ratio: float) -> str:
     if ratio < 0.1:
         text = f"{ratio:.2g}"
     elif ratio < 10:
         text = f"{ratio:.2f}"
     else:
         text = f"{ratio:,.0f}"
-    return f"{text} (equal)" if 1 / EQUAL_FACTOR < ratio < EQUAL_FACTOR else text
+    return f"{text}, equal" if 1 / EQUAL_FACTOR < ratio < EQUAL_FACTOR else text
 
 
 def table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -149,10 +149,10 @@ def render(report: Report) -> str:
     """Render all workloads, skipped systems and failures as Markdown."""
     note = NOTE.format(repeats=report.repeat_range)
     is_compared = _has_comparison(trial.system for trial in report.measured)
-    parts = [describe_session(report), f"{note} {RATIOS}" if is_compared else note]
+    parts = [describe_session(report), f"{note} {RATIOS}" if is_compared else note, _describe_retention(report)]
     for workload in report.workloads():
         name = f"{workload} at {report.round_trip_ms:g} ms" if report.round_trip_ms else workload
-        parts += [f"### {name}: {WORKLOADS[workload].title}", _workload_table(report, workload)]
+        parts += [f"### {name}: {WORKLOADS[workload].title}", *_workload_tables(report, workload)]
     parts += [f"- {line}" for line in _skips_and_failures(report)]
     return "\n\n".join(parts)
 
@@ -170,24 +170,37 @@ def describe_session(report: Report) -> str:
     return f"{session} Versions: {versions}." if versions else session
 
 
-def _workload_table(report: Report, workload: str) -> str:
+def _describe_retention(report: Report) -> str:
+    systems: dict[str, list[str]] = {}
+    for name in dict.fromkeys(trial.system for trial in report.measured):
+        if (preset := find_system(name)) is not None:
+            systems.setdefault(preset.retains, []).append(name)
+    lines = [f"- {retained.capitalize()}: {', '.join(names)}" for retained, names in systems.items()]
+    return "\n".join(["What each system retains:", "", *lines])
+
+
+def _workload_tables(report: Report, workload: str) -> Iterator[str]:
+    """Yield one table, or one for the compared metrics and one for the rest if it would be too wide."""
     metrics = WORKLOADS[workload].metrics
-    systems = report.systems(workload)
-    compared = [metric for metric in metrics if metric.is_compared and _has_comparison(systems)]
-    headers = ["system", "retains", *(metric.name for metric in metrics), *(f"× {metric.name}" for metric in compared)]  # noqa: RUF001
-    return table(headers, (_row(report, workload, system, metrics, compared) for system in systems))
+    compared = [metric for metric in metrics if metric.is_compared]
+    rest = [metric for metric in metrics if not metric.is_compared]
+    for columns in [compared, rest] if len(metrics) > MAX_METRICS else [metrics]:
+        rows = (
+            [system, *(_format_cell(report, system, workload, metric) for metric in columns)]
+            for system in report.systems(workload)
+        )
+        yield table(["system", *(metric.name for metric in columns)], rows)
 
 
-def _row(
-    report: Report, workload: str, system: str, metrics: Sequence[Metric], compared: Sequence[Metric]
-) -> list[str]:
-    preset = find_system(system)
-    return [
-        system,
-        _NONE if preset is None else preset.retains,
-        *(format_values(report.values(system, workload, metric.name), metric.digits) for metric in metrics),
-        *(format_ratio(report.ratio(system, workload, metric.name)) for metric in compared),
-    ]
+def _format_cell(report: Report, system: str, workload: str, metric: Metric) -> str:
+    values = report.values(system, workload, metric.name)
+    if not values:
+        return _NONE
+    text = f"{statistics.median(values):,.{metric.digits}f}"
+    if min(values) != max(values) and max(values) >= min(values) * EQUAL_FACTOR:
+        text += "†"
+    ratio = report.ratio(system, workload, metric.name) if metric.is_compared else None
+    return text if ratio is None else f"{text} ({format_ratio(ratio)})"
 
 
 def _has_comparison(systems: Iterable[str]) -> bool:

@@ -235,11 +235,10 @@ def test_values_are_formatted_with_their_range() -> None:
 
 def test_ratios_within_25_percent_are_marked_equal() -> None:
     assert format_ratio(0.5) == "0.50"
-    assert format_ratio(0.9) == "0.90 (equal)"
+    assert format_ratio(0.9) == "0.90, equal"
     assert format_ratio(1.3) == "1.30"
     assert format_ratio(0.0042) == "0.0042"
     assert format_ratio(250.0) == "250"
-    assert format_ratio(None) == "-"
 
 
 def test_table_pads_its_columns() -> None:
@@ -249,8 +248,10 @@ def test_table_pads_its_columns() -> None:
 
 def test_report_includes_results_skips_and_failures(report: Report) -> None:
     text = render(report)
-    assert "9,000 (8,000\N{EN DASH}10,000)" in text
-    assert "0.94 (equal)" in text
+    assert "9,000†" in text
+    assert "4,500† (0.50)" in text
+    assert "8,500 (0.94, equal)" in text
+    assert f"- Every run and attempt: {REFERENCE}" in text
     assert "oban: skipped, it needs a newer Python" in text
     assert "taskiq, io, repeat 1: failed, two lines" in text
     assert "Differences under 25% count as equal." in text
@@ -287,7 +288,7 @@ def test_tables_go_between_the_markers() -> None:
         peers.replace_tables("nothing here", "new")
 
 
-@pytest.mark.parametrize("name", ["table", "table at 1 ms", "table at 5 ms", "table of claims"])
+@pytest.mark.parametrize("name", ["table", "table of noop", "table at 1 ms", "table at 5 ms", "table of claims"])
 def test_readme_has_table_markers(name: str) -> None:
     readme = peers.README.read_text(encoding="utf-8")
     assert "new" in peers.replace_tables(readme, "new", name)
@@ -301,6 +302,19 @@ def test_results_with_latency_replace_only_their_own_tables(tmp_path: Path, monk
     written = peers.README.read_text(encoding="utf-8")
     assert written.startswith(local)
     assert "Added round trip: 5 ms." in written
+
+
+def test_noop_results_replace_only_their_own_tables(
+    report: Report, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    others = "<!-- table -->others<!-- end of table -->"
+    monkeypatch.setattr(peers, "README", tmp_path / "README.md")
+    monkeypatch.setattr(peers, "CHART", tmp_path / "speed.svg")
+    peers.README.write_text(f"<!-- table of noop --><!-- end of table of noop -->{others}", encoding="utf-8")
+    peers.write(replace(report, measured=[trial for trial in report.measured if trial.workload == "noop"]))
+    written = peers.README.read_text(encoding="utf-8")
+    assert written.endswith(others)
+    assert f"Measured: {report.when}." in written
 
 
 def test_proxy_delays_a_round_trip() -> None:
