@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from actorjobs._admin.bulk import ItemResult
 from actorjobs._admin.retries import RefusedTicks
 from actorjobs._model.run import Run, RunState
-from actorjobs._store.lifecycle.replays import ReplayRefused
-from actorjobs._store.lifecycle.ticks import ScheduleBusy, get_schedule_name
+from actorjobs._store.recovery.replays import ReplayRefused
+from actorjobs._store.recovery.ticks import ScheduleBusy, get_schedule_name
 from actorjobs._store.search.filters import Selection
 from actorjobs._store.store import Store
 from actorjobs._support.sequences import batched

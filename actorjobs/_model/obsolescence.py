@@ -1,6 +1,6 @@
 """The reasons why a failed run is obsolete, and the overrides that apply to them.
 
-`find_obsolete` in `_store/lifecycle/obsolete.py` decides which reason applies to a run.
+`find_obsolete` in `_store/recovery/obsolete.py` decides which reason applies to a run.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ from actorjobs._model.work_key import (
     derive_run_key,
     derive_successor_key,
 )
-from actorjobs._store.lifecycle.replays import ReplayRefused
+from actorjobs._store.recovery.replays import ReplayRefused
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, envelope_to_row
 from actorjobs.errors import (
     DuplicateRun,

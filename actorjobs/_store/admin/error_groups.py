@@ -13,7 +13,7 @@ from sqlalchemy import ColumnElement, Connection, func, select
 from actorjobs._model.recovery import Remedy, list_remedies
 from actorjobs._model.run import Run, RunFilter, RunState
 from actorjobs._store.context import Repository, StoreContext, reads
-from actorjobs._store.lifecycle.advice import inspect_recoveries
+from actorjobs._store.recovery.advice import inspect_recoveries
 from actorjobs._store.reports import ErrorGroup
 from actorjobs._store.schema.columns import force_index, id_digits, max_id, min_id
 from actorjobs._store.schema.tables import LISTED_SQL, as_indexed, runs

@@ -9,6 +9,6 @@ cancellation, it cancels one level of dependents per transaction, and records th
 their `canceled_with`. They keep their dependency rows.
 
 A manual retry (`reopen` in `lifecycle/transitions.py`) blocks all of those dependents again
-in its own transaction (`reopening.py`). A replay does too, and then takes the old run's
-place in the graph (`successors.py`).
+in its own transaction (`recovery/reopening.py`). A replay does too, and then takes the old
+run's place in the graph (`recovery/takeover.py`).
 """

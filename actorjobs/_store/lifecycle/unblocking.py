@@ -46,7 +46,6 @@ from actorjobs._store.dependencies.graph import (
     find_failed_dependencies,
     upstream_runs,
 )
-from actorjobs._store.dependencies.reopening import restore_dependents
 from actorjobs._store.dependencies.successors import follow_successors, redirect_dependents, substitute
 from actorjobs._store.durable.inbox import adopt_messages, move_messages
 from actorjobs._store.durable.wakeups import signal_waits
@@ -61,6 +60,7 @@ from actorjobs._store.lifecycle.deferral import (
 from actorjobs._store.lifecycle.transitions import Cause, finish_blocked
 from actorjobs._store.lifecycle.uniqueness import describe_as_dispatch, start_unique
 from actorjobs._store.records import RunSummary, UnblockResult
+from actorjobs._store.recovery.reopening import restore_dependents
 from actorjobs._store.reports import Dependency
 from actorjobs._store.schema.bulk import delete_among, lock_rows, update_runs
 from actorjobs._store.schema.columns import Values, among, read_id, unindexed

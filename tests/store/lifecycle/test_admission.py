@@ -11,7 +11,7 @@ import pytest
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.durable import EffectKey
 from actorjobs._model.run import Accepted, Envelope, Outcome, RunState
-from actorjobs._store.lifecycle.replays import ReplayRefused
+from actorjobs._store.recovery.replays import ReplayRefused
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from actorjobs.errors import ActorJobsError, DuplicateRun, IdempotencyConflict, NewerKeyHolder, RunStateConflict

@@ -6,7 +6,7 @@ import pytest
 
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.run import Outcome, RunState
-from actorjobs._store.lifecycle.retries import RetryScope
+from actorjobs._store.recovery.retries import RetryScope
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from actorjobs.errors import DuplicateRun, RunStateConflict

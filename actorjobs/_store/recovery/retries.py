@@ -10,10 +10,10 @@ from sqlalchemy import Connection
 
 from actorjobs._model.obsolescence import Reason
 from actorjobs._store.context import StoreContext
-from actorjobs._store.durable.rewind import check_retries
-from actorjobs._store.lifecycle.advice import describe_obsolete, find_obsolete_children, inspect_recoveries
-from actorjobs._store.lifecycle.obsolete import find_obsolete
-from actorjobs._store.lifecycle.ticks import ScheduleBusy, claim_schedules
+from actorjobs._store.recovery.advice import describe_obsolete, find_obsolete_children, inspect_recoveries
+from actorjobs._store.recovery.obsolete import find_obsolete
+from actorjobs._store.recovery.rewind import check_retries
+from actorjobs._store.recovery.ticks import ScheduleBusy, claim_schedules
 from actorjobs._store.search.filters import Selection
 from actorjobs._store.sql.run_types import RunRow
 from actorjobs.errors import DuplicateRun, RunStateConflict

@@ -13,7 +13,7 @@ from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim
 from actorjobs._model.durable import Entry, Role, Wait, WaitResult
 from actorjobs._model.run import Accepted, Outcome, Run, RunState
-from actorjobs._store.lifecycle.retries import RetryScope
+from actorjobs._store.recovery.retries import RetryScope
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.store import Store

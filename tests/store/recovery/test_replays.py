@@ -10,7 +10,7 @@ from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.callback_key import build_callback_key
 from actorjobs._model.durable import EffectKey
 from actorjobs._model.run import Accepted, Outcome, RunState
-from actorjobs._store.lifecycle.replays import ReplayRefused
+from actorjobs._store.recovery.replays import ReplayRefused
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from tests.store.conformance.features.uniqueness import unique

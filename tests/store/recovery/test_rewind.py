@@ -10,7 +10,7 @@ from actorjobs._model.claims import Claim
 from actorjobs._model.durable import EffectKey, Entry, step_digest
 from actorjobs._model.run import RunState
 from actorjobs._store.durable import compensations
-from actorjobs._store.durable.rewind import find_compensable, find_started, rewind
+from actorjobs._store.recovery.rewind import find_compensable, find_started, rewind
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from actorjobs.errors import InvalidOption

@@ -25,10 +25,10 @@ from actorjobs._store.durable.compensations import (
     find_compensated_ancestors,
     find_compensated_descendants,
 )
-from actorjobs._store.lifecycle.advice import describe_obsolete, load_recoveries
-from actorjobs._store.lifecycle.latest import find_newer_payloads
-from actorjobs._store.lifecycle.obsolete import find_obsolete
-from actorjobs._store.lifecycle.ticks import claim_schedules
+from actorjobs._store.recovery.advice import describe_obsolete, load_recoveries
+from actorjobs._store.recovery.latest import find_newer_payloads
+from actorjobs._store.recovery.obsolete import find_obsolete
+from actorjobs._store.recovery.ticks import claim_schedules
 from actorjobs._store.schema.columns import Values
 from actorjobs._store.sql.corruption import read_json
 from actorjobs._store.sql.new_rows import derive_latest_key

@@ -10,11 +10,11 @@ from actorjobs._model.obsolescence import Obsolescence
 from actorjobs._model.recovery import Recovery, advise_obsolete, has_uncompensated_steps, with_failures
 from actorjobs._model.run import RunState
 from actorjobs._store.context import StoreContext
-from actorjobs._store.durable.children import find_included_children
 from actorjobs._store.durable.compensations import find_compensated_ancestors
-from actorjobs._store.durable.rewind import check_retries, decide_recoveries, load_journals
-from actorjobs._store.lifecycle.obsolete import find_obsolete
-from actorjobs._store.lifecycle.ticks import find_busy_ticks
+from actorjobs._store.recovery.children import find_included_children
+from actorjobs._store.recovery.obsolete import find_obsolete
+from actorjobs._store.recovery.rewind import check_retries, decide_recoveries, load_journals
+from actorjobs._store.recovery.ticks import find_busy_ticks
 from actorjobs._store.sql.run_types import LinkedRun, RunRow
 
 

@@ -1,0 +1,49 @@
+"""Decide and perform retries and replays, by the rules of `docs/production/dead-letters.md`.
+
+Each rule names the function that enforces it. A name that starts with an underscore is outside
+this package, and relative to `actorjobs`. This file imports nothing, to keep startup fast.
+
+A retry starts in `_store.admin.runs.RunStore.reopen` or `_store.admin.runs.RunStore.reopen_many`,
+which lock the runs and call `retries.check_reopening`. A replay is a dispatch, for which admission
+calls `replays.plan_successors`. `advice.load_recovery` applies the rules for `runs explain`.
+
+Both are refused in these cases:
+
+- The run is obsolete, because of a successor, a newer payload (`latest.find_newer_payloads`), a
+  later dispatch with its expired key, or its durable parent: `obsolete.find_obsolete`. Deletion
+  never undoes that: `obsolete.preserve_obsolescence`. A parent gives up on a child when its wait
+  ends: `_store.durable.children.select_abandoned`. `force=True` overrides some reasons:
+  `_model.obsolescence.Obsolescence.allows_force`.
+- It would ignore a compensation, in the run or an ancestor: `_model.recovery.decide_recovery`,
+  through `rewind.check_retries` or `rewind.decide_recoveries`.
+- The run's schedule forbids overlap, and has an unfinished run: `ticks.claim_schedules`.
+
+A retry is also refused in these cases:
+
+- The run is not dead-lettered, canceled, or expired: `_model.lifecycle.advance`.
+- It would only repeat a rejected result, or the failure of an awaited run that was deleted or is
+  not retried with it: `rewind.check_retries`. A retry includes the dead-lettered children that
+  ended the run (`children.find_included_children`), if the caller may retry them
+  (`_admin.retries.Retries.list_children`).
+- `from_step` would dispatch a compensated run again with the same keys: `rewind._release_keys`.
+- Another run holds its unique key, or a child's: `_store.lifecycle.transitions.reopen`.
+
+A replay is also refused in these cases:
+
+- The run is unfinished, has succeeded and lacks `again=True`, has not succeeded and has it, or has
+  already been repeated: `_model.recovery.check_replay`.
+- It would repeat the completed steps of a run that has neither succeeded nor compensated, reuse the
+  keys of a compensated descendant, or start a saga over in bulk: `replays._check_recovery`.
+- A backfill reaches the descendant of a selected run, or the result of an earlier backfill
+  (`backfills.find_backfill_skips`), or a run whose key has a newer payload (`replays._check_replays`).
+
+An accepted recovery has these effects:
+
+- A retry gives the run all of its attempts again: `reopening.reopened_values`. A durable run resumes
+  at the failed step, or at `from_step`: `rewind.reopen_journals` and `rewind.rewind`.
+- A replay keeps `ctx.idempotency_key`, unless it is new work: `replays._find_renewal`. It supersedes
+  a failed run, and takes its place in its chain and batch: `takeover.take_over`.
+- Both restore only the dependents that were canceled because of the run: `reopening.restore_dependents`.
+
+A canceled dead letter is resumed only to compensate: `_store.lifecycle.transitions.resume_to_compensate`.
+"""
