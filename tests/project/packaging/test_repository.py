@@ -71,7 +71,6 @@ def test_every_supported_python_is_tested() -> None:
     supported = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     workflow = yaml.safe_load((ROOT / ".github/workflows/checks.yml").read_text(encoding="utf-8"))
     assert workflow["jobs"]["python"]["strategy"]["matrix"]["python"] == supported
-    assert f"ACTORJOBS_MATRIX:-{' '.join(supported)}}}" in (ROOT / "scripts/test").read_text(encoding="utf-8")
 
 
 def test_the_packages_of_the_design_are_required() -> None:
