@@ -17,6 +17,8 @@ from tests.support import ROOT
 
 IN_BOTH = (
     "actorjobs/py.typed",
+    "actorjobs/__init__.pyi",
+    "actorjobs/testing/__init__.pyi",
     "actorjobs/web/templates/base.html",
     "actorjobs/web/static/app.css",
     "actorjobs/_store/schema/migrations/versions/20270102_initial.py",
