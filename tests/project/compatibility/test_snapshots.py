@@ -13,6 +13,8 @@ from tests.project.compatibility.contracts import CONTRACTS, SNAPSHOTS
 from tests.project.compatibility.public_api import Package
 
 LIBRARY = '''
+from typing import ClassVar, overload
+
 TIMEOUT = 5
 
 class _Closing:
@@ -29,12 +31,17 @@ class Address:
 class Client(_Closing):
     """A client."""
 
+    scheme: ClassVar[str]
+
     def __init__(self, url: str, *, timeout: float = TIMEOUT) -> None:
         self.url = url
         self._pool = None
 
     async def send(self, body: bytes) -> int:
         return 1
+
+    @overload
+    def __call__(self, key: int) -> None: ...
 
     def _connect(self) -> None: ...
 '''
@@ -92,6 +99,8 @@ def describe_library(directory: Path, old: str = "", new: str = "") -> list[str]
         ("TIMEOUT = 5", "TIMEOUT = 6"),
         ("force: bool = False", "force: bool"),
         ("self.url", "self.address"),
+        ("ClassVar[str]", "str"),
+        ("key: int", "key: str"),
         ('"open"', '"opened"'),
         ("host: str\n    port: int", "port: int\n    host: str"),
         ("frozen=True", "frozen=True, kw_only=True"),
