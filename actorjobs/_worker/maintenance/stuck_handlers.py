@@ -78,11 +78,11 @@ def _format_stack(attempt: RunningAttempt) -> str:
     if call.location is Location.PROCESS:
         return "(in a child process)"
     thread_ids = [thread.thread_id for thread in list(call.threads.calls) if thread.thread_id is not None]
-    if thread_ids:
-        return "\n".join(format_thread_stack(thread_id, STACK_FRAMES) for thread_id in thread_ids)
-    frames = list(_walk_await_chain(call.task.get_coro()))
-    summary = traceback.StackSummary.extract((frame, frame.f_lineno) for frame in frames[-STACK_FRAMES:])
-    return "".join(summary.format())
+    stacks = [format_thread_stack(thread_id, STACK_FRAMES) for thread_id in thread_ids]
+    if call.location is Location.LOOP or not stacks:  # An async handler may have moved on from a step's thread.
+        frames = list(_walk_await_chain(call.task.get_coro()))[-STACK_FRAMES:]
+        stacks.insert(0, "".join(traceback.StackSummary.extract((frame, frame.f_lineno) for frame in frames).format()))
+    return "\n".join(stacks)
 
 
 def _walk_await_chain(awaitable: Any) -> Iterator[FrameType]:

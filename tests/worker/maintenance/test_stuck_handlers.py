@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -35,8 +36,16 @@ def in_step_of_def_handler(ctx: aj.DurableContext) -> None:
     ctx.step_sync("call", call_slow_service)
 
 
-@pytest.mark.parametrize("job", [in_handler, in_step, in_step_of_def_handler])
-async def test_warning_shows_where_the_thread_is_blocked(
+@aj.job("stuck:abandoned")
+async def after_thread(ctx: aj.DurableContext) -> None:
+    with suppress(aj.StepFailed):
+        await ctx.options(timeout=0.01, retry=aj.Retry(1)).step("call", may_return.wait)
+    stuck_handlers.LONG_SECONDS = 0
+    await until(may_return.is_set)
+
+
+@pytest.mark.parametrize("job", [in_handler, in_step, in_step_of_def_handler, after_thread])
+async def test_warning_shows_where_the_handler_is_blocked(
     job: Any, make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(stuck_handlers, "CHECK_INTERVAL", 0.05)
@@ -49,4 +58,4 @@ async def test_warning_shows_where_the_thread_is_blocked(
             await until(lambda: "has no free slots" in caplog.text)
         finally:
             may_return.set()
-    assert "in call_slow_service" in caplog.text
+    assert ("in after_thread" if job is after_thread else "in call_slow_service") in caplog.text
