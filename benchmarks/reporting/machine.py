@@ -64,8 +64,11 @@ def find_listener(port: int) -> int | None:
 
     The result is `None` if the server runs on another machine or as another user.
     """
-    sockets = [sock for sock in psutil.net_connections("tcp") if sock.status == psutil.CONN_LISTEN]
-    return min((sock.pid for sock in sockets if sock.pid and sock.laddr and sock.laddr.port == port), default=None)
+    for process in psutil.process_iter(["net_connections"], ad_value=()):  # In the order of their PIDs.
+        sockets = process.info["net_connections"]
+        if any(sock.status == psutil.CONN_LISTEN and sock.laddr.port == port for sock in sockets):
+            return process.pid
+    return None
 
 
 def _lines(path: Path) -> list[str]:
