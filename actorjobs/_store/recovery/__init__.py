@@ -15,8 +15,10 @@ Both are refused in these cases:
   ends: `_store.durable.children.select_abandoned`. `force=True` overrides some reasons:
   `_model.obsolescence.Obsolescence.allows_force`.
 - It would ignore a compensation, in the run or an ancestor: `_model.recovery.decide_recovery`,
-  through `rewind.check_retries` or `rewind.decide_recoveries`.
-- The run's schedule forbids overlap, and has an unfinished run: `ticks.claim_schedules`.
+  through `rewind.check_retries` or `rewind.decide_recoveries`. A retry with both `force=True` and
+  `from_step` skips all of `rewind.check_retries`.
+- The run's schedule forbids overlap and has an unfinished run, unless that run waits for this
+  run's `Ordered` key: `ticks.claim_schedules`.
 
 A retry is also refused in these cases:
 
