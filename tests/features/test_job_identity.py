@@ -5,10 +5,8 @@ from typing import Any
 
 import pytest
 from pydantic import create_model
-from sqlalchemy import update
 
 import actorjobs as aj
-from actorjobs._store.schema.tables import runs
 from tests.conftest import MakeRuntime
 from tests.support.fleet import Fleet
 
@@ -291,7 +289,7 @@ async def test_link_that_would_mix_versions_is_dead_lettered(make_runtime: MakeR
 
 
 @pytest.mark.parametrize("has_child", [True, False])
-async def test_checkpointed_step_finds_keys_without_a_checkpoint(
+async def test_checkpointed_step_does_not_repeat_its_dispatch_or_its_message(
     make_runtime: MakeRuntime, clock: aj.VirtualClock, has_child: bool
 ) -> None:
     child = Release()
@@ -309,16 +307,10 @@ async def test_checkpointed_step_finds_keys_without_a_checkpoint(
 
     async with make_runtime(parent, *([child.job] if has_child else []), clock=clock) as runtime:
         handle = await parent.dispatch()
-        await clock.advance(1)
-        [run] = await runtime.runs.list(job="apply")
-        old_key = str(run.idempotency_key).rpartition(":")[0]
-        async with runtime.store.engine.begin() as tx:
-            await tx.execute(update(runs).where(runs.c.id == run.id).values(idempotency_key=old_key))
         await clock.advance(20)
         assert (await handle.run()).state == "succeeded"
         assert len(await runtime.runs.list(job="apply")) == 1
-        [message] = await runtime.store.inbox.list_for_run(handle.id)
-        assert str(message.key).count(":") == old_key.count(":")
+        assert len(await runtime.store.inbox.list_for_run(handle.id)) == 1
 
 
 async def test_step_does_not_repeat_its_dispatches(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:

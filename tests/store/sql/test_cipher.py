@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
 
@@ -10,8 +11,10 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._codec.encryption import check_decrypted, is_encrypted
+from actorjobs._model.claims import ClaimResult
 from actorjobs._store.sql.cipher import CORRUPT, Cipher
 from actorjobs.errors import EncryptionKeyMissing
+from tests.support.engine import new_claims
 
 KEY = aj.Keys.generate()
 JOBS = {
@@ -55,8 +58,6 @@ def test_value_is_encrypted_once_if_any_job_requires_it(cipher: Cipher) -> None:
 
 @pytest.mark.parametrize("name", ["payload", "constructor_args", "meta", "checkpoint"])
 def test_claims_and_their_followers_are_decrypted(cipher: Cipher, name: str) -> None:
-    values = {"payload": "1", "constructor_args": None, "meta": None, "checkpoint": None}
-    first, follower = (Mock(run_id=run, **values | {name: cipher.encrypt("secret", run, run)}) for run in "ab")
-    first.followers = [follower]
-    cipher.decrypt_claims([Mock(claims=[first])])
-    assert [getattr(claim, name) for claim in (first, follower)] == ["a", "b"]
+    first, follower = (new_claims(run, **{name: cipher.encrypt("secret", run, run)})[0] for run in "ab")
+    [first] = cipher.decrypt_claims(ClaimResult(claims=[replace(first, followers=(follower,))])).claims
+    assert [getattr(claim, name) for claim in (first, *first.followers)] == ["a", "b"]
