@@ -169,7 +169,7 @@ def test_management_command(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/django.db"
     manage(url, "migrate")
     manage(url, "actorjobs", "dispatch", "shop:double", '{"n": 4}')
-    audit = manage(url, "actorjobs", "audit", "list", ACTORJOBS_STORE_URL="sqlite:///other.db")
+    audit = manage(url, "actorjobs", "audit", "list", "--json", ACTORJOBS_STORE_URL="sqlite:///other.db")
     assert "shop:double" in audit
     assert audit.count("Ignoring ACTORJOBS_STORE_URL") == 1
     manage(url, "actorjobs", "worker", f"--settings={HERE}.settings", "--burst")
