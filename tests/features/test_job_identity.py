@@ -309,8 +309,10 @@ async def test_checkpointed_step_does_not_repeat_its_dispatch_or_its_message(
         handle = await parent.dispatch()
         await clock.advance(20)
         assert (await handle.run()).state == "succeeded"
-        assert len(await runtime.runs.list(job="apply")) == 1
-        assert len(await runtime.store.inbox.list_for_run(handle.id)) == 1
+        [run] = await runtime.runs.list(job="apply")
+        [message] = await runtime.store.inbox.list_for_run(handle.id)
+        key_without_checkpoint = str(run.idempotency_key).rpartition(":")[0]
+        assert str(message.key).count(":") == key_without_checkpoint.count(":")
 
 
 async def test_step_does_not_repeat_its_dispatches(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
