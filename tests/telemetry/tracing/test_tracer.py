@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextvars import Context
-from dataclasses import fields
 from typing import Any
 from unittest.mock import Mock
 
@@ -19,6 +18,7 @@ from actorjobs.telemetry._tracing import propagation
 from actorjobs.telemetry._tracing.propagation import MAX_CONTINUATIONS, AttemptContext, format_traceparent
 from actorjobs.telemetry._tracing.tracer import BULK_THRESHOLD, MAX_DEPTH, Tracer, open_carrier, open_tracing
 from tests.model.support import NOON
+from tests.store.conformance.support import row_to_claim
 from tests.telemetry.conftest import Traces
 
 SENDER = f"00-{'a' * 32}-{'1' * 16}-01"
@@ -32,10 +32,8 @@ def tracer(traces: Traces) -> Tracer:
 
 
 def make_claim(**changes: Any) -> Claim:
-    values: dict[str, Any] = dict.fromkeys(field.name for field in fields(Claim))
-    values |= {"run_id": "run", "job": "mail", "queue": "default", "payload": "{}", "traceparent": SENDER}
-    values |= {"attempt": 1, "failures": 0, "lost_attempts": 0, "max_attempts": 5, "version": 1, "priority": 4}
-    return Claim(**values | dict.fromkeys(("inserted_at", "available_at", "claimed_at"), NOON) | changes)
+    times = dict.fromkeys(("inserted_at", "available_at", "claimed_at"), NOON)
+    return row_to_claim("run", **{"job": "mail", "payload": "{}", "traceparent": SENDER, **times, **changes})
 
 
 def make_envelope(**changes: Any) -> Envelope:
