@@ -9,8 +9,11 @@ import re
 
 _RESOURCE_LIMIT = re.compile(r"(connection|queue|exchange) limit .* is reached")
 _CHANNEL_LIMIT = re.compile(r"number of channels opened .* has reached|reached maximum .* consumers per channel")
-# RabbitMQ 3.10 names the home node, and 4.3.6 reports a timeout.
-_NODE_DOWN = re.compile(r"home node|failed to perform operation on queue .* due to timeout")
+# RabbitMQ 3.10 names the home node. RabbitMQ 4 reports a stopped process after a shutdown, and a timeout after a kill.
+_NODE_DOWN = re.compile(
+    r"home node|is stopped by supervisor|failed to perform operation on queue .* due to timeout"
+    r"|has crashed and failed to restart"
+)
 _REFUSED_EXCHANGE = re.compile(r"access to exchange '(?P<name>[^']+)'")
 _INEQUIVALENT = re.compile(
     r"inequivalent arg '(?P<argument>[^']+)'.*received (?:the value )?(?P<expected>.*?)(?: of type '[^']+')? "
@@ -29,7 +32,7 @@ def is_channel_limit(reply: str) -> bool:
 
 
 def is_node_down(reply: str) -> bool:
-    """Return `True` if a queue's node is down, which has the same code as a missing queue."""
+    """Return `True` if a queue's node or process is down, which has the same code as a missing queue."""
     return bool(_NODE_DOWN.search(reply))
 
 

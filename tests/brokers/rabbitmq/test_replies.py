@@ -37,6 +37,8 @@ def test_refused_access_is_not_a_limit() -> None:
 def test_node_that_is_down_differs_from_a_missing_queue() -> None:
     assert is_node_down("NOT_FOUND - home node 'rabbit@b' of durable queue 'work' in vhost '/' is down or inaccessible")
     assert is_node_down("NOT_FOUND - failed to perform operation on queue 'work' in vhost '/' due to timeout")
+    assert is_node_down("NOT_FOUND - queue 'work' in vhost '/' process is stopped by supervisor")
+    assert is_node_down("NOT_FOUND - queue 'work' in vhost '/' has crashed and failed to restart")
     assert not is_node_down("NOT_FOUND - no queue 'work' in vhost '/'")
 
 

@@ -101,7 +101,10 @@ async def test_runs_continue_without_quorum(cluster_bench: Bench, cluster: Clust
     await cluster_bench.check_history(max_attempts=1)
 
 
-async def test_classic_queue_recovers_when_its_node_restarts(cluster_bench: Bench, cluster: Cluster) -> None:
+@pytest.mark.parametrize("fault", ["killed", "stopped"])
+async def test_classic_queue_recovers_when_its_node_restarts(
+    cluster_bench: Bench, cluster: Cluster, fault: str
+) -> None:
     """A classic queue lives on one node. While that node is down, the others report it as not found."""
     home = cluster.nodes[0]
     async with connect_first(parse_broker_url(home.url), name="test:classic") as connection:
@@ -110,7 +113,10 @@ async def test_classic_queue_recovers_when_its_node_restarts(cluster_bench: Benc
     assert await cluster.leader_of(cluster_bench.work_queue) is home
     worker = await cluster_bench.worker(concurrency=10)
     await cluster_bench.wait_for_notification(worker)
-    home.kill()
+    if fault == "killed":
+        home.kill()
+    else:
+        await home.stop()
     await work_for(cluster_bench, seconds=10)
     async with connect_first(parse_broker_url(cluster.nodes[1].url), name="test:classic") as connection:
         with pytest.raises(ChannelNotFoundEntity) as raised:
