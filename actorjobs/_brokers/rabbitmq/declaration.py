@@ -42,7 +42,7 @@ class Difference:
     """A resource that is missing, is inaccessible, or has different arguments."""
 
     resource: str
-    kind: Literal["missing", "differs", "denied"]
+    kind: Literal["missing", "differs", "inaccessible"]
     argument: str | None = None
     expected: str | None = None
     actual: str | None = None
@@ -225,10 +225,10 @@ def _declare(channel: AbstractChannel, resource: Resource, *, passive: bool, now
 
 def _build_difference(resource: Resource, error: Exception) -> Difference:
     message = one_line(str(error))
-    if isinstance(error, ChannelNotFoundEntity):
+    if isinstance(error, ChannelNotFoundEntity) and not is_node_down(message):
         return Difference(resource=str(resource), kind="missing", detail=message)
     if not isinstance(error, ChannelPreconditionFailed):
-        return Difference(resource=str(resource), kind="denied", detail=message)
+        return Difference(resource=str(resource), kind="inaccessible", detail=message)
     mismatch = parse_mismatch(message)
     if mismatch is None:
         return Difference(resource=str(resource), kind="differs", detail=message)
@@ -244,9 +244,9 @@ def _suggest_fix(difference: Difference, resource: Resource, *, declare_missing:
             "Run `actorjobs topology apply` as a user with the configure permission, passing the application (--app) "
             "or the queue name (-Q)."
         )
-    if difference.kind == "denied" and not declare_missing:
+    if difference.kind == "inaccessible" and not declare_missing:
         return "Since RabbitMQ 4.2.6, a user needs a permission on a resource to see it. Grant write access."
-    if difference.kind == "denied":
+    if difference.kind == "inaccessible":
         exchange = parse_refused_exchange(difference.detail)
         if isinstance(resource, BrokerQueue) and exchange is not None:
             return f"This user lacks permission to write {exchange}, the queue's dead-letter exchange. Grant it."

@@ -152,12 +152,20 @@ async def test_verify_lists_the_differences_without_creating_anything(
     differences = await Declarer(TOPOLOGY).verify(recorded_connection, ["work", "other"])
     assert [(difference.kind, str(difference), difference.detail) for difference in differences] == [
         ("missing", f"queue {REJECTED} is missing", "no queue"),
-        ("denied", f"exchange {DELAY_OUT}: refused", "refused"),
+        ("inaccessible", f"exchange {DELAY_OUT}: refused", "refused"),
         ("differs", f"queue {WORK}: expected x-delivery-limit to be 1000000, got 5", MISMATCH),
         ("differs", f"queue {OTHER}: invalid", "invalid"),
     ]
     assert [frame.passive for frame in rabbit.sent(Queue.Declare) if frame.queue == REJECTED] == [True]
     assert rabbit.sent(Queue.Bind) == []
+
+
+async def test_verify_does_not_report_a_queue_on_a_down_node_as_missing(
+    recorded_connection: Connection, rabbit: RecordingBroker
+) -> None:
+    rabbit.refuse(Queue.Declare, WORK, NOT_FOUND, NODE_DOWN)
+    [difference] = await Declarer(TOPOLOGY).verify(recorded_connection, ["work"])
+    assert (difference.kind, str(difference)) == ("inaccessible", f"queue {WORK}: {NODE_DOWN}")
 
 
 async def test_delete_removes_every_queue_and_exchange(
