@@ -27,6 +27,7 @@ async def produce(runtime: aj.Runtime, rng: random.Random, deadline: float) -> t
     batches: list[str] = []
     chains: list[str] = []
     callback = crash_app.callback
+    first, link = crash_app.part.step(0), crash_app.part.step()
     while time.monotonic() < deadline:
         name = f"batch {len(batches)}"
         async with (
@@ -35,9 +36,9 @@ async def produce(runtime: aj.Runtime, rng: random.Random, deadline: float) -> t
         ):
             members = [crash_app.part.envelope(n=n, children=rng.choice((0, 0, 1))) for n in range(rng.randint(0, 9))]
             await batch.dispatch_many(members)
-            await inner.dispatch(aj.chain(*[crash_app.part.step()] * 2))
+            await inner.dispatch(aj.chain(first, link))
         batches += [batch.id, inner.id]
-        chains.append((await aj.chain(*(crash_app.part.step() for _ in range(CHAIN_LENGTH))).dispatch()).id)
+        chains.append((await aj.chain(first, *[link] * (CHAIN_LENGTH - 1)).dispatch()).id)
         await asyncio.sleep(rng.expovariate(20))
     return batches, chains
 

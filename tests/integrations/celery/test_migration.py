@@ -194,7 +194,7 @@ def test_django_project_gets_a_django_jobs_module(run: Run, tmp_path: Path) -> N
     run("python", "manage.py", "actorjobs", "worker", "--burst")
     [finished] = json.loads(run("python", "manage.py", "actorjobs", "runs", "list", "--json").splitlines()[0])["runs"]
     assert finished["result"] == "orders.Order 7"
-    assert "orders.tasks.export" in run("python", "manage.py", "actorjobs", "schedules", "list")
+    assert "orders.tasks.export" in run("python", "manage.py", "actorjobs", "schedules", "list", "--json")
 
 
 WORKER_EXTENSIONS = """

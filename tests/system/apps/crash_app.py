@@ -59,12 +59,12 @@ async def work(payload: Work, ctx: aj.JobContext) -> str:
 
 
 @aj.job("crash:part", queue="work", retry=aj.Retry(attempts=4, backoff=aj.Fixed(0.2)))
-async def part(ctx: aj.JobContext, n: int = 0, children: int = 0) -> int:
+async def part(ctx: aj.JobContext, n: int, children: int = 0) -> int:
     """Run as a chain link or a batch member, and add `children` runs to the batch."""
     await asyncio.sleep(0.02)
     for child in range(children):
         assert ctx.batch is not None
-        await ctx.batch.dispatch(part.options(idempotency_key=f"{ctx.run_id}/{child}"))
+        await ctx.batch.dispatch(part.options(idempotency_key=f"{ctx.run_id}/{child}"), 0)
     if n == 1 and ctx.failures == 0:
         raise RuntimeError("injected failure")
     return n + 1
