@@ -107,7 +107,7 @@ class Cipher:
     def _decrypt_claim(self, claim: Claim) -> Claim:
         names = ("payload", "constructor_args", "meta", "checkpoint")
         stored = {name: getattr(claim, name) for name in names}
-        values = {name: self.decrypt(claim.run_id, text) for name, text in stored.items()}
+        values: dict[str, Any] = {name: self.decrypt(claim.run_id, text) for name, text in stored.items()}
         if values == stored and not claim.followers:
             return claim
         return replace(claim, **values, followers=tuple(map(self._decrypt_claim, claim.followers)))
