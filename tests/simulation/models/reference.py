@@ -179,10 +179,11 @@ class Reference:
         self._reopen(run)
 
     def _reopen(self, member: Run | Batch) -> None:
-        """Reopen the batches that contain `member` or one of its dependents."""
-        dependents = [run for run in self.runs if run.state == "blocked" and member in run.after]
+        """Reopen the batches that contain `member`, a run that it superseded, or one of their dependents."""
+        lineage = {member, *(run for run in self.runs if run.last is member)}
+        dependents = [run for run in self.runs if run.state == "blocked" and lineage.intersection(run.after)]
         for batch in self.batches:
-            if member in batch.members and (batch.has_finished or batch.is_canceled):
+            if lineage.intersection(batch.members) and (batch.has_finished or batch.is_canceled):
                 batch.has_finished = batch.is_canceled = False
                 self._reopen(batch)
         for run in dependents:

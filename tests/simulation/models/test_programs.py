@@ -302,6 +302,19 @@ async def test_run_blocked_by_a_failure_does_not_fail_an_open_batch(ending: str)
     assert done == (["B.catch", "B.finally"] if ending == "seal" else ["B.finally"])
 
 
+@pytest.mark.slow
+async def test_retry_of_a_replay_continues_its_batch() -> None:
+    program = [
+        (OPERATIONS.index("open"), 0, 0, 3, 4),  # A sealed batch with `then`, whose member fails.
+        (OPERATIONS.index("replay"), 0, 0, 0, 0),  # The replay fails too.
+        (OPERATIONS.index("retry_batch"), 0, 1, 0, 0),
+    ]
+    player = Player(IN_MEMORY)
+    async with player.runtime:
+        assert await player.play(program) is None
+    assert done == ["b", "A.then"]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("part", range(-(-PROGRAMS // BATCH_SIZE)))
 def test_programs_match_reference_on_sqlite(part: int, sqlite_url: str) -> None:
