@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 
@@ -58,6 +59,38 @@ async def test_batch_recovers_after_its_failed_alert_is_deleted(shop: Shop) -> N
     await shop.runs.delete((await shop.find("alert")).id)
     await shop.recover()
     assert effects == ["a", "ship"]
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+async def test_dependency_is_refused_once_its_last_successor_is_deleted(shop: Shop, in_transaction: bool) -> None:
+    async def dispatch_dependent(item: str) -> None:
+        async with shop.runtime.store.engine.begin() if in_transaction else nullcontext() as connection:
+            await charge.options(after=payment, tx=connection).dispatch(item)
+
+    payment = await shop.fail(charge.dispatch("a"), "a")
+    replay = await shop.fail(payment.replay(), "a")
+    last = await replay.replay()
+    await shop.work()
+    await dispatch_dependent("ship")
+    await shop.work()
+    await shop.runs.delete(last.id)
+    with pytest.raises(aj.RunNotFound, match="successor has been deleted"):
+        await dispatch_dependent("report")
+    await shop.work()
+    assert effects == ["a", "ship"]
+
+    await shop.runs.retry(replay.id, force=True)
+    await dispatch_dependent("report")
+    await shop.work()
+    assert effects == ["a", "ship", "a", "report"]
+
+
+async def test_succeeded_dependency_does_not_need_its_replay(shop: Shop) -> None:
+    payment = await shop.fail(charge.dispatch("a"))
+    replay = await shop.fail(payment.replay(again=True))
+    await shop.runs.delete(replay.id)
+    await shop.fail(charge.options(after=payment).dispatch("ship"))
+    assert effects == ["a", "a", "ship"]
 
 
 async def test_blocked_run_is_rescheduled_only_by_force(shop: Shop) -> None:

@@ -299,7 +299,7 @@ class Writer:
         if choice < 4 or self.reference.schedules:  # Eight days of hourly ticks would be slow.
             return self._time(choice, *args)
         self.reference.advance(8 * 86400)
-        self.runs = {name: run for name, run in self.runs.items() if run.state != "succeeded"}
+        self.runs = {name: run for name, run in self.runs.items() if not run.is_done}
         self._keys = {name: dispatch for name, dispatch in self._keys.items() if name in self.runs}
         return "await clock.advance(days=8)"
 
