@@ -231,6 +231,11 @@ class Writer:
         """Pick the name of a run that is in one of `states` and has no successor."""
         return _pick([name for name, run in self.runs.items() if run.state in states and run.successor is None], which)
 
+    def _may_be_obsolete(self, run: Run) -> bool:
+        """Return `True` if a newer payload may have overtaken the run, which forbids its recovery."""
+        later = self.reference.runs[self.reference.runs.index(run) + 1 :]
+        return run.kind == "latest" and any(other.kind == "latest" for other in later)
+
     def _retry(self, which: int, choice: int, *_: int) -> str | None:
         name = self._pick_run(which, "failed")
         if name is None or self.runs[name].kind in ("once", "latest", "follow"):  # Another run may hold its unique key.
@@ -240,7 +245,7 @@ class Writer:
 
     def _replay(self, which: int, choice: int, *_: int) -> str | None:
         name = self._pick_run(which, "failed")
-        if name is None:
+        if name is None or self._may_be_obsolete(self.runs[name]):
             return None
         old = self.runs[name]
         kind = old.kind if old.kind in ("slow", "fragile") else "work"  # Replays are not unique.
@@ -275,7 +280,7 @@ class Writer:
         batch = _pick(
             [batch for batch in self.reference.batches if batch.has_finished and not batch.is_canceled], which
         )
-        if batch is None or any(isinstance(member, Batch) for member in batch.members):
+        if batch is None or any(isinstance(member, Batch) or self._may_be_obsolete(member) for member in batch.members):
             return None
         failed = [
             member.last
