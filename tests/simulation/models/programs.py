@@ -62,7 +62,7 @@ class Writer:
         """The runs, by their variable names in the program."""
         self._program = program
         self._may_restart = may_restart
-        self._names = iter("abcdefghijklmnopqrstuvwxyz")
+        self._names = iter("abcdefghijklmnopqstuvwxyz")  # `r` is the runtime.
         self._keys: dict[str, str] = {}
         """The dispatch expression of each run that has an idempotency key."""
 
