@@ -146,7 +146,7 @@ class Reference:
     def cancel(self, run: Run) -> None:
         run.state = "canceled"
         for other in self.runs:
-            if other.state == "blocked" and run in other.after:
+            if other.state == "blocked" and run in (item.last for item in other.after if isinstance(item, Run)):
                 self.cancel(other)
 
     def cancel_batch(self, batch: Batch) -> None:
