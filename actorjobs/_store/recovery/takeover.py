@@ -11,6 +11,7 @@ from actorjobs._model.durable import MessageState
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.batches import reopen_batches, transfer_batches
 from actorjobs._store.dependencies.successors import follow_successors, substitute, transfer_schedules
+from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.limits.positions import pass_positions
 from actorjobs._store.recovery.reopening import restore_dependents
 from actorjobs._store.schema.bulk import replace_values, update_runs
@@ -49,6 +50,7 @@ def take_over(context: StoreContext, connection: Connection, successors: Sequenc
     ordered = [(old, new_id) for old, new_id in pairs if inserted[new_id].replay_of or old.is_order_holder]
     if ordered:
         pass_positions(connection, ordered, context.now(connection))
+        OrderKeys(context).assign_pinned(connection, [new_id for _, new_id in ordered])
     moved = {old.id: new_id for old, new_id in pairs}
     replace_values(connection, messages.c.recipient_id, moved, state=MessageState.PENDING.value)
     transfer_batches(context, connection, moved)

@@ -150,3 +150,17 @@ async def test_refusal_names_the_last_repeat(shop: Shop) -> None:
         last = await shop.fail(last.replay(again=True))
     with pytest.raises(aj.RunStateConflict, match=f"replayed as run {last.id}"):
         await first.replay(again=True)
+
+
+@pytest.mark.parametrize("seconds", [0, 100], ids=["before it was due", "after it was due"])
+async def test_replay_of_a_delayed_payload_never_overwrites_a_newer_one(shop: Shop, seconds: int) -> None:
+    old = await price.options(delay=80).dispatch(1, "old")
+    await old.cancel()
+    await shop.work(1)
+    await shop.runtime.queues.pause("default")
+    await price.dispatch(1, "new")
+    await shop.work(seconds)
+    await old.replay()
+    await shop.runtime.queues.resume("default")
+    await shop.work(200)
+    assert effects == ["old", "new"]
