@@ -36,6 +36,8 @@ A replay is also refused in these cases:
   already been repeated: `_model.recovery.check_replay`.
 - It would repeat the completed steps of a run that has neither succeeded nor compensated, reuse the
   keys of a compensated descendant, or start a saga over in bulk: `replays._check_recovery`.
+- It would delay a "keep the latest" run that has no order key, in a process that cannot compute
+  one: `replays._would_lose_position`.
 - A backfill reaches the descendant of a selected run, or the result of an earlier backfill
   (`backfills.find_backfill_skips`), or a run whose key has a newer payload (`replays._check_replays`).
 

@@ -139,7 +139,19 @@ def _check_replays(
         elif in_bulk and index in repeated and (run.id in newer_ids or run.is_overtaken):
             newer = f"run {newer_ids[run.id]} has" if run.id in newer_ids else "a run that was deleted had"
             refusals[index] = ReplayRefused(f"It was skipped, because {newer} a newer payload.")
+        elif _would_lose_position(context, connection, run, replay):
+            refusals[index] = ReplayRefused(
+                f"A delayed replay of run {run.id} could overwrite a newer payload, because this process has not "
+                f"registered job {run.job!r}. Pass --app or register the job, or replay the run with a delay of 0."
+            )
     return refusals
+
+
+def _would_lose_position(context: StoreContext, connection: Connection, run: RunRow, replay: Envelope) -> bool:
+    """Return `True` if a "keep the latest" replay would wait without an order key, so that later runs ignore it."""
+    if not run.latest_key or run.attempt or run.order_key is not None or run.job in context.partitions.job_names:
+        return False
+    return bool(replay.delay) or (replay.run_at is not None and replay.run_at > context.now(connection))
 
 
 def _find_last_repeat(context: StoreContext, connection: Connection, run: LinkedRun) -> str | None:

@@ -164,3 +164,18 @@ async def test_replay_of_a_delayed_payload_never_overwrites_a_newer_one(shop: Sh
     await shop.runtime.queues.resume("default")
     await shop.work(200)
     assert effects == ["old", "new"]
+
+
+async def test_delayed_replay_of_a_payload_that_never_started_needs_its_job(shop: Shop, every_url: str) -> None:
+    old = await price.options(delay=80).dispatch(1, "old")
+    namespace = (await old.cancel()).namespace
+    await shop.work(1)
+    await shop.runtime.queues.pause("default")
+    await price.dispatch(1, "new")
+    async with aj.Runtime(store=every_url, jobs=[], namespace=namespace, clock=shop.clock).client() as operator:
+        with pytest.raises(aj.RunStateConflict, match="could overwrite a newer payload"):
+            await operator.runs.replay(old.id)
+        await operator.runs.replay(old.id, delay=0)
+    await shop.runtime.queues.resume("default")
+    await shop.work(200)
+    assert effects == ["old", "new"]
