@@ -281,7 +281,7 @@ class MemoryRuns:
         """Give a successor the facts that decide whether it is obsolete if it fails."""
         run = predecessor.run
         has_failed = run.state in REOPENABLE
-        if has_failed and (run.attempt or run.available_at <= new.run.inserted_at):
+        if has_failed and run.available_at < BLOCKED_UNTIL:
             new.position = predecessor.position
         if new.run.replay_of is None:
             return
