@@ -195,8 +195,9 @@ class ErrorLog:
         self.last_error: str | None = None
         """The type and message of the current error, or `None`."""
 
-    def record(self, error: BaseException | str) -> None:
-        message, stack = (error, "") if isinstance(error, str) else _format_error(error)
+    def record(self, error: BaseException | str, stack: str = "") -> None:
+        """Record an exception, or a message with the text to log after it."""
+        message, stack = (error, stack) if isinstance(error, str) else _format_error(error)
         if message != self.last_error:
             self._logger.error("%s: %s%s", self._failed, message, stack)
         self.last_error = message

@@ -5,6 +5,7 @@ A run passes through the modules in this order:
 - `dispatch` accepts the run.
 - `fetcher` claims it.
 - `pool` assigns it to an actor.
+- `supervision` checks that actor's `instance`, and replaces it if necessary.
 - `executor` performs one attempt.
 - `attempt` holds that attempt's claim and context, and builds its settlement.
 - `handler_call` starts the handler's task, and applies timeouts and cancellation.

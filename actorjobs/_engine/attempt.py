@@ -29,6 +29,7 @@ from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptCounters, AttemptResult, decide
 from actorjobs._model.run import CancelReason, new_traceparent
 from actorjobs._support.clock import Clock
+from actorjobs._support.threads import SerialExecutor
 from actorjobs.telemetry._tracing.tracer import AttemptSpan
 
 _NO_LOAN = nullcontext()
@@ -78,6 +79,8 @@ class Slot:
     """The application's actor, if the queue has one."""
     is_isolated: bool = False
     """Whether `actor` is a proxy for an actor in a child process."""
+    thread: SerialExecutor | None = None
+    """The thread for `def` handlers, if the actor has a plain hook."""
     needs_restart: bool = False
     restarts_pool: bool = False
     loan: SlotLoan | None = None

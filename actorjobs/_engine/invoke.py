@@ -6,12 +6,10 @@ timeouts and cancellation, see `handler_call`.
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from concurrent.futures import Executor
-from contextvars import copy_context
+from contextvars import Context
 from functools import partial
 from typing import Any
 
@@ -35,7 +33,7 @@ from actorjobs._support.framework_hooks import (
     find_test_thread,
 )
 from actorjobs._support.lifetime import extend_lifetime
-from actorjobs._support.threads import ThreadCall
+from actorjobs._support.threads import SerialExecutor, ThreadCall
 from actorjobs._tasks import unwrap_result
 from actorjobs.errors import Fail, ResultInvalid
 
@@ -71,7 +69,7 @@ class InProcessRunner:
             attempt.ctx,
             decode=decode,
             dispatcher=self._dispatcher,
-            threads=self._threads,
+            threads=attempt.slot.thread or self._threads,
             middleware=self._middleware,
         )
 
@@ -84,7 +82,8 @@ async def handle(
     *,
     decode: Callable[[], Any] | None = None,
     dispatcher: Dispatcher,
-    threads: CapacityLimiter | Executor,
+    threads: CapacityLimiter | SerialExecutor,
+    shield: bool = True,
     middleware: Sequence[Middleware] = (),
 ) -> CallResult:
     """Call the handler, and return its result or its error.
@@ -92,13 +91,14 @@ async def handle(
     Run this in its own task, because it sets context variables. It never raises, so a
     `SystemExit` or `KeyboardInterrupt` from a handler ends only the attempt, not the
     worker. If a supervisor repeats the call, `decode()` supplies an unmodified payload.
+    With `shield`, middleware that cancels an anyio scope still waits for a `def` handler.
     """
     call: Callable[[], Awaitable[Any]] = partial(definition.invoke, bound, constructor_args, ctx)
     supervisor = get_internals(ctx).supervisor
     if supervisor is not None and decode is not None:
         call = partial(_invoke_repeatably, definition, [bound], decode, constructor_args, ctx)
     if not definition.is_async:
-        call = partial(_run_in_thread, call, threads)
+        call = partial(run_in_thread, call, threads, shield=shield)
     if supervisor is not None:
         call = partial(supervisor.run, call)
     if middleware:
@@ -151,15 +151,23 @@ def build_result(definition: Definition, value: Any, members: int = 0) -> CallRe
         return AttemptResult(outcome=Outcome.SUCCEEDED, error=codec.truncate_error(error))
 
 
-async def _run_in_thread(work: Callable[[], Any], threads: CapacityLimiter | Executor) -> Any:
+async def run_in_thread(
+    work: Callable[[], Any],
+    threads: CapacityLimiter | SerialExecutor,
+    *,
+    shield: bool,
+    variables: Context | None = None,
+) -> Any:
+    """Call a plain handler or hook, in `variables` or else in a copy of the current context."""
     test_thread = find_test_thread()
     if test_thread is not None:
         return await test_thread.call_sync(work)
-    # A local variable for the future or the error would form a reference cycle with the traceback.
-    if isinstance(threads, Executor):
-        return unwrap_result(*await asyncio.wrap_future(threads.submit(copy_context().run, _capture_result, work)))
+    capture = partial(_capture_result, work)
+    if variables is not None:
+        capture = partial(variables.run, capture)
+    # A local variable for the result or the error would form a reference cycle with the traceback.
     call: ThreadCall[tuple[Any, BaseException | None]] = ThreadCall()
-    return unwrap_result(*await call.run(partial(_capture_result, work), threads, shield=True))
+    return unwrap_result(*await call.run(capture, threads, shield=shield))
 
 
 def _capture_result(work: Callable[[], Any]) -> tuple[Any, BaseException | None]:

@@ -20,7 +20,7 @@ In the worker:
 
 In the child:
     child.main: The entry point.
-    child.main_thread: Runs `def` handlers.
+    child.main_thread: Runs `def` handlers and hooks.
     child.pipe: The connection to the worker.
     child.resource_limits: Limits memory, CPU time, and open files.
 

@@ -1,4 +1,4 @@
-"""Track the calls that an attempt makes in threads, which cancellation cannot stop."""
+"""Make calls in threads, and track those of an attempt, which cancellation cannot stop."""
 
 from __future__ import annotations
 
@@ -7,10 +7,14 @@ import math
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
+from functools import partial
+from queue import SimpleQueue
 from typing import Any, Generic, TypeVar
 
 import anyio.to_thread
+
+from actorjobs._support.greenlets import resolve_future
 
 T = TypeVar("T")
 
@@ -34,6 +38,39 @@ class AttemptThreads:
 current_threads: ContextVar[AttemptThreads | None] = ContextVar("actorjobs_threads", default=None)
 
 
+class SerialExecutor:
+    """An executor that runs calls one at a time, in the thread that calls `serve`."""
+
+    def __init__(self) -> None:
+        self._calls: SimpleQueue[tuple[Future[None], Callable[[], None]] | None] = SimpleQueue()
+        self._running: Future[None] | None = None
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a call is running, which it may be after its caller has stopped waiting."""
+        running = self._running
+        return running is not None and running.running()
+
+    async def run(self, work: Callable[[], None]) -> None:
+        """Call `work` in a copy of the current context, unless canceled before its turn."""
+        future: Future[None] = Future()
+        self._calls.put((future, partial(copy_context().run, work)))
+        await asyncio.wrap_future(future)
+
+    def serve(self) -> None:
+        """Execute calls until `shutdown` is called."""
+        while (call := self._calls.get()) is not None:
+            self._running = call[0]
+            resolve_future(*call)
+            # Do not keep the payload and the result alive while waiting.
+            self._running = None
+            del call
+
+    def shutdown(self) -> None:
+        """Make `serve` return after the calls that are already pending."""
+        self._calls.put(None)
+
+
 class ThreadCall(Generic[T]):
     """A call in a thread, which is tracked until it returns even if its caller is canceled."""
 
@@ -49,7 +86,7 @@ class ThreadCall(Generic[T]):
         """Whether the caller was canceled before the function could start."""
         return self._state.cancelled()
 
-    async def run(self, work: Callable[[], T], limiter: anyio.CapacityLimiter, *, shield: bool) -> T:
+    async def run(self, work: Callable[[], T], threads: anyio.CapacityLimiter | SerialExecutor, *, shield: bool) -> T:
         """Return the result of `work`, which must not raise.
 
         With `shield`, a canceled anyio scope does not end the wait for a started thread.
@@ -61,8 +98,11 @@ class ThreadCall(Generic[T]):
         # anyio 4.17 keeps its callable in a frame that an error's traceback refers to, so it must drop `self`.
         pending = [self._execute]
         try:
-            # Since anyio 4.17, `abandon_on_cancel=False` also defers `Task.cancel()` until the thread returns.
-            await anyio.to_thread.run_sync(lambda: pending.pop()(work), abandon_on_cancel=True, limiter=limiter)
+            if isinstance(threads, SerialExecutor):
+                await threads.run(lambda: pending.pop()(work))
+            else:
+                # Since anyio 4.17, `abandon_on_cancel=False` also defers `Task.cancel()` until the thread returns.
+                await anyio.to_thread.run_sync(lambda: pending.pop()(work), abandon_on_cancel=True, limiter=threads)
         except asyncio.CancelledError:
             is_scope_canceled = anyio.current_effective_deadline() == -math.inf
             if not (shield and is_scope_canceled):

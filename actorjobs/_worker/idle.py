@@ -162,7 +162,13 @@ class IdleCheck:
         ]
         if any(map(_is_computing, running)):
             return BUSY_SECONDS
-        return IO_SECONDS if any(map(self._may_await_io, running)) else STALLED_SECONDS
+        if any(map(self._may_await_io, running)) or self._may_await_hook():
+            return IO_SECONDS
+        return STALLED_SECONDS
+
+    def _may_await_hook(self) -> bool:
+        """Return `True` if a claimed run may be waiting for an actor's check or replacement."""
+        return self._has_harness and any(pool.has_runs_waiting_for_hook for pool in self._worker.pools)
 
     def _may_await_io(self, attempt: RunningAttempt) -> bool:
         supervisor = attempt.supervisor

@@ -24,7 +24,7 @@ from actorjobs._jobs.handler.context import running_context
 from actorjobs._model.run import CancelReason
 from actorjobs._support import platform
 from actorjobs._support.text import plural
-from actorjobs._tasks import start_task
+from actorjobs._tasks import run_concurrently, start_task
 from actorjobs._worker.exit_settlements import ExitSettlements
 from actorjobs._worker.maintenance.lease_guard import cancel_work
 from actorjobs._worker.maintenance.status import WorkerStatus
@@ -69,9 +69,9 @@ class Worker:
             started.push_async_callback(services.notifier.stop_listening)
             await self.status.publish()  # Publish before the first claim, which may move runs to new partitions.
             self.maintenance.start(started)
+            started.push_async_callback(self._stop_pools)
             for pool in self.pools:
                 pool.start()
-                started.push_async_callback(pool.stop)
             self._started = started.pop_all()
 
     async def stop(self, *, grace: float, force_stop: asyncio.Event) -> None:
@@ -105,6 +105,10 @@ class Worker:
                 await self._wait_until_idle(CANCEL_GRACE_SECONDS, asyncio.Event())
             finally:
                 await self._started.aclose()
+
+    async def _stop_pools(self) -> None:
+        """Stop the pools concurrently, so that the timeouts of their actors do not add up."""
+        await run_concurrently(*(pool.stop() for pool in self.pools))
 
     async def _end_lease(self) -> None:
         if not self.exit_settlements.pending:  # Otherwise, other workers would rescue those runs.

@@ -13,11 +13,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from actorjobs._engine.attempt import RunningAttempt
+from actorjobs._engine.instance import Instance
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Services
 from actorjobs._isolation.bootstrap import ChildSetup
 from actorjobs._isolation.messages import Message
-from actorjobs._isolation.parent.actor import ActorProxy
+from actorjobs._isolation.parent.actor import ActorProxy, IsolatedInstance
 from actorjobs._isolation.parent.process import SHUTDOWN_TIMEOUT, ChildKind, ChildProcess, Fork
 from actorjobs._isolation.protocol import encode_attempt_message
 from actorjobs._isolation.request_handler import RequestHandler
@@ -56,10 +57,10 @@ class ProcessPool:
         self._fork_server = ForkServer.adopt() if platform.CAN_FORK else None
         self._is_closed = False
 
-    def new_actor(self, kind: type[Actor], process: Process) -> Actor:
-        """Return a proxy for an actor that will live in a child of its own."""
+    async def create_instance(self, kind: type[Actor], process: Process, index: int) -> Instance:
+        """Create an instance of an actor that lives in a child of its own."""
         # A queue may have both kinds of handlers, so keep the main thread for `def` handlers.
-        return ActorProxy(kind, partial(self._spawn, ChildKind(process, is_async=False)))
+        return await IsolatedInstance.create(kind, partial(self._spawn, ChildKind(process, is_async=False)), index)
 
     async def perform(self, definition: Definition, attempt: RunningAttempt) -> CallResult:
         """Perform an attempt in a child process, and return its result or error.

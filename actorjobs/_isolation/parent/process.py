@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from actorjobs._compat.processes import get_interpreter_flags
+from actorjobs._engine.instance import Failure
 from actorjobs._isolation import messages
 from actorjobs._isolation.child.pipe import DISCONNECTED
 from actorjobs._isolation.logs import replay_record
@@ -109,7 +110,9 @@ class ChildProcess:
         self._loop = asyncio.get_running_loop()
         self._started: asyncio.Future[ProcessDied | None] = self._loop.create_future()
         self._result: asyncio.Future[AttemptResult | None] = self._loop.create_future()
-        self._actor_response: asyncio.Future[Message] = self._loop.create_future()
+        self._hook_outcomes: dict[str, asyncio.Future[Failure | bool | None]] = {}
+        self.has_crashed = False
+        """Whether the child has exited without being killed, or its actor has crashed."""
         self._handler: RequestHandler | None = None
         self._requests: set[asyncio.Task[None]] = set()
         self._fault: str | None = None
@@ -174,22 +177,16 @@ class ChildProcess:
     def when_started(self, call: Callable[[], None]) -> None:
         self._started.add_done_callback(lambda _future: call())
 
-    async def call_actor(self, method: str, **params: Any) -> bool:
-        """Start or check the child's actor, and return whether it is usable.
-
-        Raises:
-            ProcessDied: The method raised an error, or the child exited.
-        """
-        self._actor_response = self._loop.create_future()
-        self._send({"kind": "actor", "method": method, **params})
-        futures: tuple[asyncio.Future[Any], ...] = (self._actor_response, self.exited)
+    async def call_hook(self, hook: str, **params: Any) -> Failure | bool | None:
+        """Call a hook of the child's actor, and return its outcome or the child's exit."""
+        outcome: asyncio.Future[Failure | bool | None] = self._loop.create_future()
+        self._hook_outcomes[hook] = outcome
+        self._send({"kind": "hook", "hook": hook, **params})
+        futures: tuple[asyncio.Future[Any], ...] = (outcome, self.exited)
         await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
-        if not self._actor_response.done():
-            raise ProcessDied(f"The child process {self._describe_exit()}.")
-        response = self._actor_response.result()
-        if "name" in response:
-            raise start_error(response)
-        return response["is_alive"] is True
+        if outcome.done():
+            return outcome.result()
+        return Failure(f"ProcessDied: The child process {self._describe_exit()}.")
 
     async def perform(
         self,
@@ -257,6 +254,7 @@ class ChildProcess:
         exiting = start_task(self.process.wait())
         try:
             await asyncio.wait({reading, exiting}, return_when=asyncio.FIRST_COMPLETED)
+            self.has_crashed |= not self._is_killed
             if self._fault is None:
                 await asyncio.wait({exiting}, timeout=EXIT_TIMEOUT)
                 if not exiting.done():
@@ -298,8 +296,11 @@ class ChildProcess:
                     if message["is_busy"] is True:
                         self.kill()
                     self._result.set_result(decode_result_message(message))
-                case "actor":
-                    self._actor_response.set_result(message)
+                case "hook":
+                    outcome = Failure(*map(str, message["failure"])) if "failure" in message else message["result"]
+                    self._hook_outcomes.pop(message["hook"]).set_result(outcome)
+                case "actor_crashed":
+                    self.has_crashed = True
                 case "request":
                     self._start_request(message, self._handler if message["run"] == self._runs else None)
                 case "line":

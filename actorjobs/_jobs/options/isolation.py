@@ -40,6 +40,7 @@ class Process:
         recycle_after: The number of runs after which the process is replaced, or
             `None`.
         start_method: `"auto"` to fork where that is safe, or `"spawn"` to never fork.
+            A spawned child imports the code that is on disk when it starts.
 
     Example:
         ```python

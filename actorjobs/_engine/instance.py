@@ -1,0 +1,231 @@
+"""One instance of the application's actor, and the task and thread that call its hooks.
+
+`supervision` decides when each hook is called, and for how long to wait. A hook's outcome
+is therefore a future: the caller can stop waiting even if the hook ignores cancellation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from contextvars import Context, copy_context
+from functools import partial
+from typing import Any, NamedTuple, Protocol
+
+import anyio
+
+from actorjobs._codec import truncate_error
+from actorjobs._engine.invoke import run_in_thread
+from actorjobs._jobs.actor import Actor
+from actorjobs._model.actors import RestartReason
+from actorjobs._support.annotations import is_async
+from actorjobs._support.framework_hooks import call_with_hooks
+from actorjobs._support.threads import SerialExecutor
+from actorjobs._tasks import capture_result, start_task
+
+
+class Failure(NamedTuple):
+    """An error of an instance as redacted text, which can cross a process boundary."""
+
+    summary: str
+    stack: str = ""
+
+    @classmethod
+    def from_error(cls, error: BaseException) -> Failure:
+        info = truncate_error(error)
+        return cls(f"{info.name}: {info.message}", f"\n{info.stack}")
+
+
+CANCELED = Failure("Canceled: The hook was canceled, or awaited a task or future that was canceled.")
+SCOPE_CANCELED = Failure("Canceled: A task group or cancel scope that on_start() entered was canceled.")
+
+
+class Instance(Protocol):
+    """An instance of the application's actor, in this process or in a child process.
+
+    Call `start`, then `check` any number of times, then `stop`, and finally `close`.
+    """
+
+    @property
+    def actor(self) -> Actor:
+        """The actor that performs runs."""
+        ...
+
+    @property
+    def thread(self) -> SerialExecutor | None:
+        """The thread for `def` handlers, or `None` if any thread will do."""
+        ...
+
+    @property
+    def has_check(self) -> bool:
+        """Whether the actor overrides `is_alive`."""
+        ...
+
+    @property
+    def restart_reason(self) -> RestartReason | None:
+        """The reason that the instance is known to be unusable between runs, if any."""
+        ...
+
+    def start(self) -> asyncio.Future[Failure | None]:
+        """Call `on_start`."""
+        ...
+
+    def check(self) -> asyncio.Future[Failure | bool]:
+        """Call `is_alive`."""
+        ...
+
+    def stop(self) -> asyncio.Future[Failure | None]:
+        """Interrupt `on_start`, or call `on_stop` if it has returned.
+
+        If the instance has crashed, the result is the cause.
+        """
+        ...
+
+    async def close(self) -> None:
+        """Cancel any hook that is still running, and release the thread or process."""
+        ...
+
+
+InstanceFactory = Callable[[int], Awaitable[Instance]]
+"""A function that creates the instance for an `Actor.index`, without starting it."""
+
+
+class LocalInstance:
+    """An instance that lives in this process.
+
+    `on_start` and `on_stop` share a task, because an anyio task group must be left in
+    the task that entered it. That task does nothing else, because a failed group cancels
+    it.
+    """
+
+    def __init__(self, actor: Actor, thread: SerialExecutor | None) -> None:
+        """Wrap an actor whose plain hooks run in `thread`, which `close` leaves running."""
+        loop = asyncio.get_running_loop()
+        self.actor = actor
+        self.thread = thread
+        self.has_check = overrides_check(actor)
+        self.crashed: asyncio.Future[None] = loop.create_future()
+        """A future that is resolved if the hooks' task is canceled between the hooks."""
+        self._started: asyncio.Future[Failure | None] = loop.create_future()
+        self._may_stop: asyncio.Future[None] = loop.create_future()
+        self._variables = copy_context()
+        self._thread_variables: Context | None = None
+        self._checking: asyncio.Task[Failure | bool] | None = None
+
+    @property
+    def restart_reason(self) -> RestartReason | None:
+        if self.crashed.done():
+            return RestartReason.CRASHED
+        if self.thread is not None and self.thread.is_busy:  # Middleware ended an attempt before its handler.
+            return RestartReason.INTERRUPTED
+        return None
+
+    def start(self) -> asyncio.Future[Failure | None]:
+        self._task = start_task(self._live(), name=f"hooks of {type(self.actor).__name__}", context=self._variables)
+        self._task.add_done_callback(lambda _task: self._started.cancel())  # It can be canceled before its first step.
+        return self._started
+
+    def check(self) -> asyncio.Future[Failure | bool]:
+        self._checking = start_task(self._check(), context=self._variables.copy())
+        return self._checking
+
+    def stop(self) -> asyncio.Future[Failure | None]:
+        self._may_stop.set_result(None)
+        if self._checking is not None:
+            self._checking.cancel()
+        # A thread cannot be interrupted, so let a plain `on_start` return, and then call `on_stop`.
+        if not self._started.done() and is_async(self.actor.on_start):
+            self._task.cancel()
+        return self._task
+
+    async def close(self) -> None:
+        self._may_stop.cancel()
+        self._task.cancel()
+
+    async def _live(self) -> Failure | None:
+        failure = await self._call_with_hooks(self.actor.on_start)
+        self._started.set_result(failure)
+        if failure is not None:
+            return None
+        await self._wait_for_stop()
+        if self._may_stop.cancelled():
+            return None
+        failure = await self._call_with_hooks(self.actor.on_stop)
+        if self.crashed.done() and failure in (None, CANCELED):
+            return SCOPE_CANCELED
+        return failure
+
+    async def _wait_for_stop(self) -> None:
+        """Wait even after a crash, so that `on_stop` does not overlap the run in progress."""
+        try:
+            await asyncio.wait({self._may_stop})
+        except asyncio.CancelledError:
+            self.crashed.set_result(None)
+        while not self._may_stop.done():
+            # Without the shield, a canceled anyio scope would cancel every wait.
+            with suppress(asyncio.CancelledError), anyio.CancelScope(shield=True):
+                await asyncio.wait({self._may_stop})
+
+    async def _check(self) -> Failure | bool:
+        async def is_alive() -> bool:
+            return bool(await self._call(self.actor.is_alive))
+
+        result, error = await capture_result(is_alive)
+        return _describe(error) or bool(result)
+
+    async def _call_with_hooks(self, hook: Callable[[], Any]) -> Failure | None:
+        _, error = await capture_result(partial(call_with_hooks, partial(self._call, hook)))
+        return _describe(error)
+
+    async def _call(self, hook: Callable[[], Any]) -> Any:
+        if self.thread is None or is_async(hook):
+            return await hook()
+        # Plain hooks share their variables, so that `on_stop` can exit what `on_start` has entered.
+        if self._thread_variables is None:
+            self._thread_variables = copy_context()
+        result = await run_in_thread(hook, self.thread, shield=False, variables=self._thread_variables)
+        return await result if inspect.isawaitable(result) else result  # A decorator can hide a coroutine function.
+
+
+class _ThreadedInstance(LocalInstance):
+    """An instance with a thread of its own, which ends with the instance."""
+
+    def __init__(self, actor: Actor) -> None:
+        self._executor = SerialExecutor()
+        # A hook that never returns must not keep the process alive.
+        threading.Thread(target=self._executor.serve, name=f"actor {type(actor).__name__}", daemon=True).start()
+        super().__init__(actor, self._executor)
+
+    async def close(self) -> None:
+        await super().close()
+        self._executor.shutdown()
+
+
+async def create_local_instance(make: Callable[[], Actor], app: Any, index: int) -> Instance:
+    """Create an instance in the worker, with a thread if any of its hooks is plain."""
+    actor = create_actor(make, app, index)
+    if all(is_async(hook) for hook in (actor.on_start, actor.is_alive, actor.on_stop)):
+        return LocalInstance(actor, None)
+    return _ThreadedInstance(actor)
+
+
+def create_actor(make: Callable[[], Actor], app: Any, index: int) -> Actor:
+    actor = make()
+    actor.app = app
+    actor.index = index
+    return actor
+
+
+def overrides_check(actor: Actor | type[Actor]) -> bool:
+    return getattr(actor.is_alive, "__func__", actor.is_alive) is not Actor.is_alive
+
+
+def _describe(error: BaseException | None) -> Failure | None:
+    if error is None:
+        return None
+    if isinstance(error, asyncio.CancelledError):
+        return CANCELED
+    return Failure.from_error(error)

@@ -1,0 +1,365 @@
+"""The lifecycle of an instance of the application's actor.
+
+Each slot of a pool is a `PoolActor`, which takes one instance after another through these
+steps:
+
+1. **Start.** Create the instance, and call `on_start` for at most `start_timeout`. After
+   a failure, back off and try a new instance. The first instance of a slot waits until
+   every earlier instance with its index has stopped.
+2. **Take a claim** from the mailbox.
+3. **Check.** An instance that has crashed is unusable. Otherwise, call an overridden
+   `is_alive`, except before the first run of an instance that has just started. If the
+   check fails, return the claim to the mailbox, where it waits for a replacement.
+4. **Perform** the run, and repeat from step 2 unless there is a `RestartReason`.
+5. **Stop.** Call `on_stop` for at most `STOP_TIMEOUT`, if `on_start` has returned. Then
+   release the instance's thread or process, and repeat from step 1.
+
+Retiring a slot interrupts steps 1 and 2, and canceling it also interrupts steps 3 and 4.
+Nothing interrupts step 5.
+
+The invariant is that no hook can cost the pool a slot or a claim. Hooks run in other tasks
+(see `instance`), every wait for them has a timeout unless `start_timeout` is `None`, and
+each failure is logged and kept as the pool's last error.
+
+The timeouts use real time, because hooks do real I/O. Backoffs use the runtime's clock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
+from contextvars import Context
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from actorjobs._codec import clip
+from actorjobs._engine.attempt import Slot
+from actorjobs._engine.fetcher import Load
+from actorjobs._engine.instance import CANCELED, Failure, Instance, InstanceFactory
+from actorjobs._model.actors import RestartReason
+from actorjobs._model.claims import Claim
+from actorjobs._model.retry import Exponential
+from actorjobs._support.clock import Clock
+from actorjobs._tasks import Background, ErrorLog, guard_cancellation
+
+logger = logging.getLogger("actorjobs.worker")
+
+T = TypeVar("T")
+
+MAX_REASON_LENGTH = 500
+
+FRESH_SECONDS = 1.0
+"""The age below which an instance performs its first run without a call to `is_alive`.
+
+An actor whose check always fails thus still performs runs.
+"""
+
+IS_ALIVE_TIMEOUT = 5.0
+"""The timeout for `Actor.is_alive`, in seconds."""
+
+STOP_TIMEOUT = 15.0
+"""The timeout for `Actor.on_stop`, in seconds."""
+
+START_BACKOFF = Exponential(0.1, cap=5)
+"""The backoff between failed starts, and between repeated requests for a restart.
+
+The cap is low because the service that the actor connects to may recover at any time.
+"""
+
+MAX_IMMEDIATE_RESTARTS = 5
+"""The number of consecutive `RestartActor` errors that replace a pool without a backoff."""
+
+LOOP_RESET_SECONDS = 10.0
+"""The time without a start after which a restart loop is no longer reported."""
+
+RESTART_LOOP = "Handlers keep raising RestartActor, so each restart is delayed."
+EARLY_CRASH = Failure("The actor crashed right after on_start() returned.")
+
+
+class WaitingClaim(NamedTuple):
+    """A claim in a pool's mailbox."""
+
+    claim: Claim
+    received_at: float
+    """The monotonic time at which the pool received the claim."""
+
+
+class Restarts:
+    """The restarts and errors of all instances in a pool."""
+
+    def __init__(self, queue: str, kind: str, load: Load, clock: Clock) -> None:
+        self.kind = kind
+        """The name of the actor class."""
+        self.counts = Counter[str]()
+        self.last_error: str | None = None
+        self.start_error = ErrorLog(
+            logger,
+            failed=f"Queue {queue}: an actor failed to start",
+            recovered=f"Queue {queue}: an actor has started",
+        )
+        self._queue = queue
+        self._load = load
+        self._clock = clock
+        self._consecutive_requests = 0
+        self._started_at = -math.inf
+
+    @property
+    def delayed_requests(self) -> int:
+        """The number of consecutive `RestartActor` errors that have caused a backoff."""
+        return max(self._consecutive_requests - MAX_IMMEDIATE_RESTARTS, 0)
+
+    @property
+    def unavailable_reason(self) -> str | None:
+        """The reason that the pool's actors cannot perform runs, or `None`."""
+        has_no_actor = self._load.ready == 0
+        if has_no_actor and self.start_error.last_error is not None:
+            return clip(f"An actor failed to start: {self.start_error.last_error}", MAX_REASON_LENGTH)
+        # Only a run can end the loop, so stop reporting it if the queue has gone quiet.
+        has_just_started = self._clock.monotonic() - self._started_at < LOOP_RESET_SECONDS
+        if self.delayed_requests and (has_no_actor or has_just_started):
+            return RESTART_LOOP
+        return None
+
+    def record_error(self, summary: str) -> None:
+        self.last_error = clip(" ".join(summary.split()), MAX_REASON_LENGTH)
+
+    def record_start(self) -> None:
+        self._started_at = self._clock.monotonic()
+        self.start_error.clear()
+
+    def record_request(self, claim: Claim) -> None:
+        """Record that a run has replaced the pool by raising `RestartActor`."""
+        # The message may quote the payload, so it stays with the run, where it can be encrypted and erased.
+        self.record_error(f"Run {claim.run_id} ({claim.job}) raised RestartActor.")
+        self._consecutive_requests += 1
+        if self.delayed_requests == 1:
+            logger.error("Queue %s: %s", self._queue, RESTART_LOOP)
+
+    def record_run(self) -> None:
+        """Record that a run has ended without raising `RestartActor`."""
+        self._consecutive_requests = 0
+
+
+class Phase(Enum):
+    """The state of a slot's current instance."""
+
+    STARTING = auto()
+    """The slot is waiting for its predecessors or for `on_start`."""
+    BACKING_OFF = auto()
+    READY = auto()
+    """The instance is waiting for a run or performing one."""
+    CHECKING = auto()
+    STOPPING = auto()
+
+
+@dataclass(kw_only=True, eq=False, repr=False)
+class PoolActor:
+    """A task that takes runs from `mailbox` and performs them one at a time.
+
+    If the queue has an application's actor, the task also supervises its instance.
+    """
+
+    name: str
+    index: int
+    mailbox: asyncio.Queue[WaitingClaim]
+    perform: Callable[[WaitingClaim, Slot], Awaitable[None]]
+    """A function that performs one run and returns when its handler has finished."""
+    requeue: Callable[[WaitingClaim], None]
+    """A callback for any claim that this actor cannot perform."""
+    load: Load
+    make: InstanceFactory | None
+    isolated: bool
+    predecessors: list[PoolActor]
+    """The earlier actors with this index, which must stop before this one starts."""
+    restarts: Restarts
+    clock: Clock
+    variables: Context | None = None
+    """The context variables for the hooks of the application's actor."""
+
+    def __post_init__(self) -> None:
+        self.task = Background(name=self.name, work=self._work, context=self.variables)
+        self.phase = Phase.READY if self.make is None else Phase.STARTING
+        self.failed_starts = 0
+        """The number of failed starts since an instance last proved usable."""
+        self._restart_reason: RestartReason | None = None
+        """The reason for replacing the current instance, which is counted when it stops."""
+
+    @property
+    def is_starting(self) -> bool:
+        return self.phase in (Phase.STARTING, Phase.BACKING_OFF)
+
+    @property
+    def is_being_replaced(self) -> bool:
+        """Whether neither this actor nor a predecessor has an instance that is ready."""
+        return not any(actor.phase in (Phase.READY, Phase.CHECKING) for actor in (self, *self.predecessors))
+
+    def cancel(self) -> None:
+        """Cancel the current run and stop, without waiting."""
+        if self.phase is Phase.STOPPING:
+            self.task.retire()  # Do not interrupt the application's `on_stop`.
+        else:
+            self.task.cancel()
+
+    def record_restart_request(self) -> None:
+        """Count the instance as replaced by another's `RestartActor`, unless it is already stopping."""
+        self._restart_reason = RestartReason.REQUESTED
+
+    async def _work(self) -> None:
+        if self.make is None:
+            with self._count_as_ready():
+                while True:
+                    waiting = await self.task.idle(self.mailbox.get)
+                    await self.perform(waiting, Slot(self.name, is_isolated=self.isolated))
+        while True:
+            await self._supervise(self.make)
+
+    @contextmanager
+    def _count_as_ready(self) -> Generator[None]:
+        self.phase = Phase.READY
+        self.load.ready += 1
+        self.load.changed.set()
+        try:
+            yield
+        finally:
+            self.load.ready -= 1
+
+    async def _supervise(self, make: InstanceFactory) -> None:
+        """Take one instance through its lifecycle."""
+        self.phase = Phase.STARTING
+        self._restart_reason = None
+        # `retire` may interrupt a start, because a connection can be slow to open.
+        instance = await self.task.idle(partial(self._create, make))
+        if instance is None:
+            return
+        has_started = False
+        try:
+            has_started = await self.task.idle(partial(self._start, instance))
+            if has_started:
+                with self._count_as_ready():
+                    await self._serve(instance)
+        finally:
+            await self._stop(instance, has_started=has_started)
+
+    async def _create(self, make: InstanceFactory) -> Instance | None:
+        """Create an instance once its predecessors have stopped and any backoff has passed."""
+        while self.predecessors:
+            await self.predecessors[-1].task.wait_stopped()
+            self.predecessors.pop()
+        setbacks = self.failed_starts or self.restarts.delayed_requests
+        if setbacks:
+            self.phase = Phase.BACKING_OFF
+            await self.clock.sleep(START_BACKOFF.after(setbacks, random.random))
+            self.phase = Phase.STARTING
+        try:
+            return await guard_cancellation(make(self.index))
+        except asyncio.CancelledError:
+            raise
+        except BaseException as error:  # A call to `exit()` in the constructor must not stop the worker.
+            self._record_failed_start(Failure.from_error(error))
+            return None
+
+    async def _start(self, instance: Instance) -> bool:
+        advice = f" Increase {self.restarts.kind}.start_timeout if it needs more time."
+        failure = await self._wait(instance.start(), "on_start", instance.actor.start_timeout, advice)
+        if failure is not None:
+            self._record_failed_start(failure)
+            return False
+        self.restarts.record_start()
+        return True
+
+    def _record_failed_start(self, failure: Failure) -> None:
+        self.failed_starts += 1
+        self.restarts.counts[RestartReason.START_FAILED] += 1
+        self.restarts.record_error(failure.summary)
+        self.restarts.start_error.record(failure.summary, failure.stack)
+
+    async def _serve(self, instance: Instance) -> None:
+        """Perform runs until the instance must be replaced."""
+        slot = Slot(self.name, instance.actor, is_isolated=self.isolated, thread=instance.thread)
+        fresh_until = self.clock.monotonic() + FRESH_SECONDS
+        while True:
+            waiting = await self.task.idle(self.mailbox.get)
+            is_fresh = self.clock.monotonic() < fresh_until
+            fresh_until = -math.inf
+            if is_fresh and instance.restart_reason is not None:
+                self.requeue(waiting)
+                self._record_failed_start(EARLY_CRASH)  # Without a backoff, this could repeat and perform no run.
+                return
+            self.failed_starts = 0
+            try:
+                reason = None if is_fresh else await self._check(instance)
+            except asyncio.CancelledError:
+                self.requeue(waiting)
+                raise
+            if reason is None:
+                await self.perform(waiting, slot)
+                reason = _find_restart_reason(instance, slot)
+            else:
+                self.requeue(waiting)
+            if reason is not None:
+                self._restart_reason = reason
+                return
+
+    async def _check(self, instance: Instance) -> RestartReason | None:
+        """Return the reason that the instance cannot perform a run, if there is one."""
+        if instance.restart_reason is None and instance.has_check and not await self._is_alive(instance):
+            return RestartReason.NOT_ALIVE
+        return instance.restart_reason
+
+    async def _is_alive(self, instance: Instance) -> bool:
+        self.phase = Phase.CHECKING
+        result = await self._wait(instance.check(), "is_alive", IS_ALIVE_TIMEOUT)
+        self.phase = Phase.READY
+        if isinstance(result, Failure):
+            self._report(logging.WARNING, f"{self.restarts.kind}.is_alive() failed", result)
+        elif not result:  # This is also how an actor asks to be recycled, so it is not an error.
+            logger.info("Actor %s: %s.is_alive() returned a false value", self.name, self.restarts.kind)
+        return result is True
+
+    async def _stop(self, instance: Instance, *, has_started: bool) -> None:
+        self.phase = Phase.STOPPING
+        if self._restart_reason is not None:
+            self.restarts.counts[self._restart_reason] += 1
+        kind = self.restarts.kind
+        if has_started:
+            hook = "on_stop"
+            event = f"{kind}.on_stop() failed"
+        else:
+            hook = "on_start"
+            event = f"{kind} did not stop when its start was interrupted"
+        if instance.restart_reason is RestartReason.CRASHED:
+            event = f"{kind} crashed"
+        try:
+            failure = await self._wait(instance.stop(), hook, STOP_TIMEOUT)
+        finally:
+            await instance.close()
+        if failure is not None:
+            self._report(logging.ERROR, event, failure)
+
+    async def _wait(self, call: asyncio.Future[T], hook: str, seconds: float | None, advice: str = "") -> T | Failure:
+        """Return the outcome of a hook, or a failure if it takes longer than `seconds`."""
+        await asyncio.wait({call}, timeout=seconds)
+        if not call.done():
+            expected = f"Expected {self.restarts.kind}.{hook}() to finish within {seconds:g} s"
+            return Failure(f"TimeoutError: {expected}, but it was still running.{advice}")
+        return CANCELED if call.cancelled() else call.result()
+
+    def _report(self, level: int, event: str, failure: Failure) -> None:
+        logger.log(level, "Actor %s: %s: %s%s", self.name, event, failure.summary, failure.stack)
+        self.restarts.record_error(f"{event}: {failure.summary}")
+
+
+def _find_restart_reason(instance: Instance, slot: Slot) -> RestartReason | None:
+    """Return the reason to replace an instance after a run, if there is one."""
+    if slot.restarts_pool:
+        return RestartReason.REQUESTED
+    if slot.needs_restart:
+        return RestartReason.INTERRUPTED
+    return instance.restart_reason
