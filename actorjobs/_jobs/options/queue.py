@@ -113,9 +113,21 @@ def _check_optional_tenant(value: object) -> str | None:
 
 def _check_actor(value: object) -> None:
     if value is not None and not (isinstance(value, type) and issubclass(value, Actor)):
-        raise InvalidOption("actor= must be a subclass of Actor, as in Queue(concurrency=4, actor=Mailer).")
+        raise InvalidOption(
+            f"actor= must be a subclass of Actor, got {describe_actor(value)}. Pass the class itself, as in "
+            "Queue(actor=Mailer). Put its settings in a subclass, or read them from self.app."
+        )
     if value is not None and value.start_timeout is not None:
         check_number(value.start_timeout, f"{value.__name__}.start_timeout", low=0.001, high=86_400)
+
+
+def describe_actor(value: object) -> str:
+    """Describe a value that was passed in place of an actor class, for an error message."""
+    if isinstance(value, type):
+        return f"the class {value.__name__}"
+    if isinstance(value, Actor):
+        return f"an instance of {type(value).__name__}"
+    return describe(value)
 
 
 def check_concurrency(value: object) -> int:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 from collections import UserDict
 from datetime import UTC, datetime, timedelta, timezone
+from functools import partial
 from typing import Any
 
 import pytest
 
+from actorjobs._jobs.actor import Actor
 from actorjobs._jobs.options.isolation import Process
 from actorjobs._jobs.options.queue import Queue, check_concurrency
 from actorjobs._jobs.options.spec import EnvelopeOptions, check_job_name, check_options, check_queue_name
@@ -285,3 +287,9 @@ def test_process_memory_limit_has_a_minimum() -> None:
     assert Process(memory=256 * 1024 * 1024).memory == 256 * 1024 * 1024
     with pytest.raises(InvalidOption, match=r"from 268,435,456 to .*\. A child process uses about 160 MB"):
         Process(memory=256 * 1024 * 1024 - 1)
+
+
+def test_invalid_actor_error_says_where_settings_belong() -> None:
+    actor: Any = partial(Actor)
+    with pytest.raises(InvalidOption, match=r"got a value of type partial\. .* in a subclass, or .* from self\.app"):
+        Queue(actor=actor)
