@@ -6,22 +6,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import AsyncExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, cast
 from uuid import uuid4
 
 from actorjobs._admin.filters import to_utc
 from actorjobs._engine.events import Dispatched, Subscriber
+from actorjobs._jobs.actor import Actor
+from actorjobs._jobs.options.queue import describe_actor
+from actorjobs._jobs.registry import Registry
 from actorjobs._runtime.app_context import AppFactory, check_context
 from actorjobs._runtime.internals import get_store
 from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._support.clock import VirtualClock
 from actorjobs._support.framework_hooks import share_test_transaction
+from actorjobs._support.text import did_you_mean
+from actorjobs._support.validation import normalize_name
 from actorjobs.config import EMBEDDED
 from actorjobs.errors import InvalidOption
 
@@ -58,6 +63,7 @@ class JobHarness:
         namespace: str | None = None,
         start: datetime | None = None,
         app: Any = None,
+        actors: Mapping[str, type[Actor]] | None = None,
         **options: Any,
     ) -> None:
         """Create a harness without opening its runtime.
@@ -72,12 +78,16 @@ class JobHarness:
             app: The value of `ctx.app`, which replaces the runtime's `context`. The
                 harness does not enter or close it. Isolated jobs need `context`
                 instead, because a child process cannot share the value.
+            actors: Actor classes that replace the queues' actors, by queue name. Each must
+                be a subclass of its queue's actor. These queues and their jobs ignore
+                `isolation=` and run in the test's process, so a class can be local, and
+                can use `app`.
             **options: Other `Runtime` arguments, except `clock` and `broker`. With your
                 own runtime, only `context` can be replaced.
 
         Raises:
             InvalidOption: An argument is invalid, or `app` is set together with
-                `context` or an isolated job.
+                `context` or a job that stays isolated.
         """
         self.clock = VirtualClock(to_utc("start", start) or datetime.now(UTC))
         context = options.pop("context", None)
@@ -89,19 +99,22 @@ class JobHarness:
                 )
             context = partial(nullcontext, app)
         settings = {"store_url": store, "broker_url": EMBEDDED, "namespace": namespace or f"test-{uuid4().hex[:12]}"}
-        if not any(isinstance(job, Runtime) for job in jobs):
+        has_runtime = any(isinstance(job, Runtime) for job in jobs)
+        if not has_runtime:
             self.runtime = Runtime(store=store, jobs=jobs, **options)
-            isolated = [job.name for job in get_definitions(self.runtime).values() if job.isolation is not None]
-            if isolated and app is not None:
-                raise InvalidOption(f"Job {isolated[0]} is isolated, so it cannot share app=. Pass context= instead.")
         elif len(jobs) > 1 or options:
             raise InvalidOption(
-                "Expected a runtime alone, with at most store=, namespace=, start=, and app= or context=, "
+                "Expected a runtime alone, with at most store=, namespace=, start=, actors=, and app= or context=, "
                 "got more arguments. Pass other jobs and options to the runtime itself."
             )
         else:
             self.runtime = next(iter(jobs))
-        self._configure = partial(_reconfigure, self.runtime, self.clock, context, **settings)
+        actors = {} if actors is None else _check_actors(actors, self.runtime._registry)
+        if app is not None and not has_runtime:
+            for job in get_definitions(self.runtime).values():
+                if job.isolation is not None and job.queue not in actors:
+                    raise InvalidOption(f"Job {job.name} is isolated, so it cannot share app=. Pass context= instead.")
+        self._configure = partial(_reconfigure, self.runtime, self.clock, context, actors, **settings)
         self._committed = _CommittedRuns()
         self._closing = AsyncExitStack()
 
@@ -177,9 +190,55 @@ class _CommittedRuns(Subscriber):
         return ids
 
 
+def _check_actors(actors: object, registry: Registry) -> dict[str, type[Actor]]:
+    """Validate `actors=`, and return a copy whose keys are plain strings."""
+    advice = "Pass actors={'mail': FakeMailer}, for example."
+    if not isinstance(actors, Mapping):
+        raise InvalidOption(
+            f"Expected actors= to map queue names to actor classes, got {describe_actor(actors)}. {advice}"
+        )
+    checked: dict[str, type[Actor]] = {}
+    for key, actor in cast("Mapping[object, object]", actors).items():
+        if not isinstance(key, str):
+            raise InvalidOption(f"Expected each key of actors= to be a queue name, got {describe_actor(key)}. {advice}")
+        name = normalize_name(key)
+        checked[name] = _check_replacement(name, actor, _get_actor(name, registry))
+    return checked
+
+
+def _get_actor(name: str, registry: Registry) -> type[Actor]:
+    """Return the actor class of a queue that `actors=` names, or raise `InvalidOption`."""
+    expected = "Expected each key of actors= to be a queue with an actor"
+    advice = "Declare it with Queue(actor=...), or remove it from actors=."
+    queues = registry.queue_names
+    if name not in queues:
+        raise InvalidOption(f"{expected}, got the unknown queue {name!r}.{did_you_mean(name, queues)} {advice}")
+    actor = registry.get_declared_actor(name)
+    if actor is None:
+        raise InvalidOption(f"{expected}, got {name!r}, which has no actor. {advice}")
+    return actor
+
+
+def _check_replacement(queue: str, actor: object, original: type[Actor]) -> type[Actor]:
+    if isinstance(actor, type) and issubclass(actor, original):
+        return actor
+    name = original.__name__
+    if isinstance(actor, type):
+        advice = f"Derive it from {name}, so that ctx.actor({name}) returns it."
+    else:
+        advice = "Pass the class itself, because the pool creates the instances."
+    raise InvalidOption(f"Expected actors[{queue!r}] to be a subclass of {name}, got {describe_actor(actor)}. {advice}")
+
+
 @contextmanager
-def _reconfigure(runtime: Runtime, clock: VirtualClock, context: AppFactory | None, **settings: Any) -> Generator[None]:
-    """Replace a runtime's clock, context (unless it is `None`), and settings in a block."""
+def _reconfigure(
+    runtime: Runtime,
+    clock: VirtualClock,
+    context: AppFactory | None,
+    actors: Mapping[str, type[Actor]],
+    **settings: Any,
+) -> Generator[None]:
+    """Replace a runtime's clock, context (unless it is `None`), actors, and settings in a block."""
     options, overrides = runtime._options, runtime._setting_overrides
     if runtime._opened is not None or options.has_harness:
         raise InvalidOption("This runtime is already open. Enter the harness before the application starts.")
@@ -188,6 +247,7 @@ def _reconfigure(runtime: Runtime, clock: VirtualClock, context: AppFactory | No
     runtime._options = replace(options, clock=clock, app=context or options.app, has_harness=True)
     runtime._setting_overrides = overrides | settings
     try:
-        yield
+        with runtime._registry.replace_actors(actors):
+            yield
     finally:
         runtime._options, runtime._setting_overrides = options, overrides
