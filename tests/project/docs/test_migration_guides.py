@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from datetime import UTC, datetime
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 import dramatiq
 import pytest
 from dramatiq.brokers.stub import StubBroker
+from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs.errors import DuplicateRun
@@ -18,6 +20,24 @@ from actorjobs.integrations.dramatiq import call_actor
 from actorjobs.testing.harness import JobHarness
 from tests.support.fleet import Fleet, Host
 from tests.support.waiting import TIMEOUT_SECONDS, until
+
+
+async def guard_start(ctx: aj.JobContext[Any]) -> None:
+    """Apply the guard from "Prevent a second start" in `docs/jobs/retries.md`."""
+    if ctx.state.get("started") == ctx.run_id:
+        raise aj.Fail("Interrupted")
+    await ctx.checkpoint(started=ctx.run_id)
+
+
+def guard_start_sync(ctx: aj.JobContext[Any]) -> None:
+    if ctx.state.get("started") == ctx.run_id:
+        raise aj.Fail("Interrupted")
+    ctx.checkpoint_sync(started=ctx.run_id)
+
+
+@pytest.fixture(params=["sqlite_url", pytest.param("postgres_url", marks=pytest.mark.server("postgres"))])
+def store_url(request: pytest.FixtureRequest) -> str:
+    return str(request.getfixturevalue(request.param))
 
 
 class Importer:
@@ -33,8 +53,8 @@ class Importer:
 
         @aj.job("rows:import", retry=aj.Retry(attempts=1), on_failure=report)
         async def job(ctx: aj.JobContext[Host]) -> None:
-            if guard and ctx.attempt > 1:
-                raise aj.Fail("Interrupted")
+            if guard:
+                await guard_start(ctx)
             self.rows.append(1)
             await ctx.app.clock.sleep(60)
             self.rows.append(2)
@@ -68,9 +88,9 @@ async def test_single_attempt_starts_again(sqlite_url: str, cause: str, caplog: 
 
 @pytest.mark.slow_variants
 @pytest.mark.parametrize("cause", ["deploy", "crash"])
-async def test_guard_prevents_a_second_start_until_a_replay(sqlite_url: str, cause: str) -> None:
+async def test_guard_prevents_a_second_start_until_a_replay(store_url: str, cause: str) -> None:
     importer = Importer(guard=True)
-    async with Fleet(sqlite_url, importer.job, lease=3) as fleet:
+    async with Fleet(store_url, importer.job, lease=3) as fleet:
         handle = await fleet.client.dispatch(importer.job)
         await replace_worker(fleet, await fleet.start(), cause)
         assert importer.rows == [1]
@@ -87,53 +107,126 @@ async def test_guard_prevents_a_second_start_until_a_replay(sqlite_url: str, cau
         assert importer.rows == [1, 2]
 
 
+async def test_guard_admits_a_prefetched_run_that_was_released(store_url: str) -> None:
+    importer = Importer(guard=True)
+
+    @aj.job("rows:count")
+    async def count() -> None: ...
+
+    async with Fleet(store_url, importer.job, count, queues={"default": 1}) as fleet:
+        for _ in range(60):  # These short runs make the pool prefetch.
+            await fleet.client.dispatch(count)
+        handles = [await fleet.client.dispatch(importer.job) for _ in range(2)]
+        await fleet.start()
+        await fleet.clock.advance(200)
+        attempts = await fleet.client.runs.attempts(handles[1].id)
+    assert [attempt.outcome for attempt in attempts] == ["interrupted", "succeeded"]
+    assert importer.rows == [1, 2, 1, 2]
+    assert importer.failed == []
+
+
 @pytest.mark.slow
 async def test_guard_protects_the_child_of_a_durable_handler(sqlite_url: str) -> None:
     importer = Importer(guard=True)
-    attempts: list[int] = []
 
     @aj.job("rows:workflow")
     async def workflow(ctx: aj.DurableContext) -> None:
-        attempts.append(ctx.attempt)
         await ctx.dispatch("import", importer.job)
         await ctx.sleep("pause", 90)
 
     async with Fleet(sqlite_url, workflow, importer.job, lease=3) as fleet:
         await fleet.client.dispatch(workflow)
         await replace_worker(fleet, await fleet.start(), "deploy")
-    assert importer.rows == [1]
-    assert attempts == [1, 2]  # The guard would have failed the durable handler itself.
+        assert importer.rows == [1]
+
+        [child_id] = importer.failed
+        await fleet.client.runs.replay(child_id)
+        await fleet.clock.advance(120)
+        assert importer.rows == [1, 1, 2]
+
+
+class Row(BaseModel):
+    number: int
 
 
 @pytest.mark.slow
-async def test_guard_rejects_the_attempt_after_a_snooze() -> None:
+async def test_guard_rejects_only_the_started_runs_of_a_chunk(sqlite_url: str) -> None:
+    started: list[int] = []
+
+    @aj.job("rows:insert", chunk=aj.Chunk(2))
+    async def insert(rows: list[Row], ctx: aj.JobContext[Host]) -> list[aj.Fail | None]:
+        results: list[aj.Fail | None] = []
+        for row, run in zip(rows, ctx.chunk, strict=True):
+            if run.state.get("started") == run.run_id:
+                results.append(aj.Fail("Interrupted"))
+                continue
+            await run.checkpoint(started=run.run_id)
+            started.append(row.number)
+            await ctx.app.clock.sleep(60)
+            results.append(None)
+        return results
+
+    async with Fleet(sqlite_url, insert, lease=3) as fleet:
+        handles = [await fleet.client.dispatch(insert, Row(number=number)) for number in (1, 2)]
+        await replace_worker(fleet, await fleet.start(), "deploy")
+        assert [(await handle.run()).state for handle in handles] == ["dead_lettered", "succeeded"]
+    assert started == [1, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "error", [ValueError(), aj.RetryLater(5), aj.Snooze(5), aj.RestartActor()], ids=lambda error: type(error).__name__
+)
+async def test_guard_rejects_only_the_attempts_after_the_marker(error: Exception) -> None:
+    attempts: list[int] = []
+
     @aj.job("exports:poll")
-    async def poll(ctx: aj.JobContext) -> None:
+    def poll(ctx: aj.JobContext) -> None:
         if ctx.attempt > 1:
-            raise aj.Fail("Interrupted")
-        raise aj.Snooze(5)
+            guard_start_sync(ctx)
+            attempts.append(ctx.attempt)
+        raise error
 
     async with JobHarness(poll, store="sqlite://") as harness:
         handle = await poll.dispatch()
-        await harness.advance(6)
+        await harness.advance(minutes=5)
         assert (await handle.run()).errors[-1].message == "Interrupted"
+    assert attempts == [2]
 
 
 @pytest.mark.slow
-async def test_guarded_job_on_its_own_queue_is_not_prefetched(sqlite_url: str) -> None:
-    importer = Importer(guard=True)
+@pytest.mark.parametrize(("repeat", "expected"), [(True, [1]), (False, [1, 2])])
+async def test_later_checkpoint_must_repeat_the_marker(repeat: bool, expected: list[int]) -> None:
+    attempts: list[int] = []
 
-    @aj.job("rows:count")
-    async def count() -> None: ...
+    @aj.job("rows:import", retry=aj.Retry(attempts=2))
+    async def job(ctx: aj.JobContext) -> None:
+        await guard_start(ctx)
+        attempts.append(ctx.attempt)
+        marker = {"started": ctx.run_id} if repeat else {}
+        await ctx.checkpoint(**marker, row=100)
+        raise ConnectionError
 
-    async with Fleet(sqlite_url, importer.job, count, queues={"default": 1, "imports": 1}) as fleet:
-        for _ in range(60):
-            await fleet.client.dispatch(count)
-        for _ in range(3):
-            await fleet.client.dispatch(importer.job.options(queue="imports"))
-        await fleet.start()
-        await fleet.clock.advance(200)
-    assert importer.rows == [1, 2] * 3
+    async with JobHarness(job, store="sqlite://") as harness:
+        await job.dispatch()
+        await harness.advance(minutes=5)
+    assert attempts == expected
+
+
+@aj.job("uploads:convert", retry=aj.Retry(backoff=aj.Fixed(0.01)), isolation="process")
+def convert(ctx: aj.JobContext, path: str) -> None:
+    guard_start_sync(ctx)
+    append_line(path, "started")
+    os._exit(1)
+
+
+@pytest.mark.slow
+async def test_guard_survives_the_crash_of_a_child_process(sqlite_url: str, tmp_path: Path) -> None:
+    path = tmp_path / "convert.log"
+    async with aj.Runtime(store=sqlite_url, jobs=[convert]) as runtime:
+        run = await runtime.runs.wait((await convert.dispatch(str(path))).id, TIMEOUT_SECONDS)
+    assert run.errors[-1].message == "Interrupted"
+    assert path.read_text(encoding="utf-8").split() == ["started"]
 
 
 @aj.job("uploads:failed")
