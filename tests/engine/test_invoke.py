@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
 from types import SimpleNamespace
 from typing import Any
@@ -22,6 +21,7 @@ from actorjobs._jobs.registry import Registry
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import Outcome
 from actorjobs._support import framework_hooks
+from actorjobs._support.threads import SerialExecutor
 from actorjobs.testing import RecordingDispatcher
 from tests.support.engine import Engine, RecordingSupervisor, new_context
 from tests.support.waiting import until
@@ -72,8 +72,11 @@ async def test_def_handler_runs_in_a_thread_with_its_tenant_and_dispatcher(kind:
     ctx = new_context()
     ctx.tenant = "acme"
     dispatcher = RecordingDispatcher()
-    with ThreadPoolExecutor(1) as executor:
-        await call(handler, ctx, dispatcher=dispatcher, threads=executor if kind == "executor" else CapacityLimiter(1))
+    executor = SerialExecutor()
+    serving = asyncio.create_task(asyncio.to_thread(executor.serve))
+    await call(handler, ctx, dispatcher=dispatcher, threads=executor if kind == "executor" else CapacityLimiter(1))
+    executor.shutdown()
+    await serving
     assert seen == ["acme", ctx, dispatcher, True]
 
 

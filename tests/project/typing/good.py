@@ -56,6 +56,20 @@ class Mailer(Actor):
     async def is_alive(self) -> bool:
         return self.sent < 100
 
+    async def on_start(self) -> None:
+        await super().on_start()
+
+
+class BlockingMailer(Actor):
+    def on_start(self) -> None:
+        self.sent = 0
+
+    def is_alive(self) -> bool:
+        return self.sent < 100
+
+    def on_stop(self) -> None:
+        self.sent = 0
+
 
 def upcast(payload: Any, version: int) -> dict[str, Any]:
     return {"email": payload["mail"], "title": "old"}
