@@ -8,6 +8,7 @@ import typer
 
 from actorjobs._cli.connection import JsonOption, with_client
 from actorjobs._cli.fitted_table import Column, print_list
+from actorjobs._cli.output import print_line, print_table
 from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.reports import WorkerInfo
@@ -28,14 +29,18 @@ LIST_COLUMNS = (
 @app.command("list")
 @with_client
 async def list_workers(runtime: Runtime, as_json: JsonOption = False) -> None:
-    """List the active and recently dead workers with their queues and errors."""
+    """List the active and recently dead workers with their queues, actors and errors."""
     workers = await get_admin(runtime).reports.workers()
     workers.sort(key=lambda worker: (worker.is_dead, worker.host, worker.id))
     print_list([_describe(worker) for worker in workers], LIST_COLUMNS, _format_row, as_json)
+    if not as_json:
+        for worker in workers:
+            _print_actors(worker)
 
 
 def _describe(worker: WorkerInfo) -> dict[str, Any]:
     metadata = worker.metadata or WorkerMetadata()
+    unavailable = {f"queue {queue}": error for queue, error in metadata.unavailable_queues.items()}
     return {
         "id": worker.id,
         "host": worker.host,
@@ -46,7 +51,8 @@ def _describe(worker: WorkerInfo) -> dict[str, Any]:
         "version": metadata.version,
         "queues": metadata.queues,
         "jobs": sorted(metadata.jobs),
-        "errors": {**metadata.startup_errors, **metadata.errors},
+        "actors": metadata.actors,
+        "errors": {**metadata.startup_errors, **metadata.errors, **unavailable},
     }
 
 
@@ -63,3 +69,23 @@ def _format_row(worker: dict[str, Any]) -> tuple[object, ...]:
         worker["last_heartbeat_at"],
         status,
     )
+
+
+def _print_actors(worker: WorkerInfo) -> None:
+    """Print a table of a worker's actors, followed by their errors in full."""
+    metadata = worker.metadata
+    if worker.is_dead or metadata is None or not metadata.actors:
+        return
+    rows: list[tuple[object, ...]] = []
+    for queue, status in metadata.actors.items():
+        ready = f"{status.ready} of {metadata.queues.get(queue, 0)}"
+        restarts = ", ".join(f"{reason}={count}" for reason, count in status.restarts.items())
+        rows.append((queue, status.name, ready, restarts or "none"))
+    print_line("")
+    print_table(f"Actors of {worker.id}", ("queue", "actor", "ready", "restarts"), rows)
+    for queue, status in metadata.actors.items():
+        reason = metadata.unavailable_queues.get(queue)
+        if reason is not None:
+            print_line(f"Queue {queue} is unavailable: {reason}")
+        if status.last_error is not None:
+            print_line(f"Last actor error in queue {queue}: {status.last_error}")
