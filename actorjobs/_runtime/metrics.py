@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from actorjobs._brokers.backlog import fetch_backlog
 from actorjobs._engine.events import Subscriber
 from actorjobs._engine.services import Services
+from actorjobs._model.actors import RestartReason
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.run import Observation, RunState
 from actorjobs._store.admin.wait_reasons import WaitReason
@@ -80,6 +81,11 @@ class RuntimeMetrics(Subscriber):
         self._retention = retention
         self._retention_reading: Reading = {}
         self._sampler = Background(name="actorjobs-metrics", work=self._sample_forever)
+        # Without a sample of 0, `increase()` would miss the first restart for each reason.
+        for name, queue in services.registry.queues.items():
+            if queue.actor is not None or queue.isolation is not None:
+                for reason in RestartReason:
+                    meters.count(metrics.ACTOR_RESTARTS, (name, reason.value), 0)
 
     @property
     def tasks(self) -> Sequence[MaintenanceTask]:
@@ -168,12 +174,23 @@ class RuntimeMetrics(Subscriber):
         for periodic in self._periodics():
             self._export_counter(metrics.SWEEPS, (periodic.name, "done"), periodic.calls - periodic.failures)
             self._export_counter(metrics.SWEEPS, (periodic.name, "failed"), periodic.failures)
+        self._export_restarts()
         stats = self._broker.stats
         if stats is not None:
             for outcome, count in stats.notifications.items():
                 self._export_counter(metrics.BROKER_NOTIFICATIONS, (outcome,), count)
             for outcome, count in stats.external_jobs.items():
                 self._export_counter(metrics.EXTERNAL_JOBS, (outcome,), count)
+
+    def _export_restarts(self) -> None:
+        worker = self._worker()
+        if worker is None:
+            return
+        for pool in worker.pools:
+            status = pool.actor_status
+            if status is not None:
+                for reason, count in status.restarts.items():
+                    self._export_counter(metrics.ACTOR_RESTARTS, (pool.queue, str(reason)), count)
 
     def _export_counter(self, metric: metrics.Metric, values: Values, count: int) -> None:
         key = f"{metric.name} {values}"

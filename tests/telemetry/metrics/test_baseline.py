@@ -72,12 +72,14 @@ async def test_zeros_are_collected_before_a_backlog_fails_without_waiting_for_th
     monkeypatch.setattr(RuntimeMetrics, "_read", lambda _: {BROKER_CONNECTED: {(): 0}})
     async with make_runtime(broken).client():
         run = await broken.dispatch()
-    async with make_runtime(broken, meter_provider=provider) as runtime:
+    queues = {"mail": aj.Queue(1, actor=aj.Actor)}
+    async with make_runtime(broken, queues=queues, meter_provider=provider) as runtime:
         await runtime.runs.wait(run.id)
         await until(lambda: exporter.totals)
     assert not exporter.has_returned
     provider.shutdown()
     assert exporter.totals["actorjobs.dead_letters"] == exporter.totals["actorjobs.leases.lost"] == 0
+    assert exporter.totals["actorjobs.actor.restarts"] == 0
     assert BROKER_CONNECTED.name not in exporter.totals
 
 

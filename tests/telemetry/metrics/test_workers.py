@@ -13,6 +13,7 @@ import pytest
 from pydantic import BaseModel
 
 import actorjobs as aj
+from actorjobs._model.actors import RestartReason
 from actorjobs._runtime import metrics as runtime_metrics
 from actorjobs._store.admin import wait_reasons
 from actorjobs._store.reports import Backlog, WorkerInfo
@@ -88,6 +89,33 @@ async def test_slot_and_backlog_gauges(make_runtime: MakeRuntime) -> None:
         await measured.until(lambda: measured.values("actorjobs.queue.depth", STATE)["ready"] == 0)
         assert measured.values("actorjobs.queue.oldest_age", QUEUE) == {"work": 0.0}
         await measured.until(lambda: measured.total("actorjobs.worker.slots") == 0)
+
+
+@aj.job("test:restarts", queue="work")
+async def restarts(ctx: aj.JobContext) -> None:
+    if ctx.attempt == 1:
+        raise aj.RestartActor("The connection is broken.")
+
+
+async def test_actor_restarts_are_counted_from_zero(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
+    measured = Measured()
+
+    def read_counts() -> dict[tuple[str, str], int]:
+        return {
+            (point.attributes[QUEUE], point.attributes["actorjobs.restart.reason"]): point.value
+            for point in measured.points("actorjobs.actor.restarts")
+        }
+
+    zeros = {("work", reason.value): 0 for reason in RestartReason}
+    queues = {"work": aj.Queue(1, actor=aj.Actor), "plain": 1}
+    async with make_runtime(measured, jobs=[restarts], queues=queues, clock=clock):
+        assert read_counts() == zeros
+        await restarts.dispatch()
+        await clock.advance(60)
+        await measured.until(lambda: read_counts()["work", "requested"] == 1)
+        await restarts.dispatch()
+        await clock.advance(60)
+    assert read_counts() == zeros | {("work", "requested"): 2}
 
 
 @pytest.mark.slow

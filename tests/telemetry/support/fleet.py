@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from datetime import UTC, datetime, timedelta
 
 import actorjobs as aj
@@ -10,6 +11,7 @@ from actorjobs.telemetry._metrics.catalog import DEDUPLICATED
 from actorjobs.telemetry._metrics.instruments import MAX_SERIES, get_meters
 
 QUICK = aj.Retry(attempts=2, backoff=aj.Fixed(0.1))
+CHECKS = itertools.count(1)
 
 
 @aj.job("fleet:mail", queue="emails", retry=QUICK)
@@ -49,5 +51,12 @@ async def overflow() -> None:
         meters.count(DEDUPLICATED, ("reports", f"generated:{n}"))
 
 
+class Mailer(aj.Actor):
+    """An actor that fails every tenth check."""
+
+    async def is_alive(self) -> bool:
+        return next(CHECKS) % 10 != 0
+
+
 JOBS = [mail, bad, report, feed, overflow]
-runtime = aj.Runtime(jobs=JOBS, queues={"emails": 5, "reports": 3}, grace=2)
+runtime = aj.Runtime(jobs=JOBS, queues={"emails": aj.Queue(5, actor=Mailer), "reports": 3}, grace=2)
