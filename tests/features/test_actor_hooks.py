@@ -175,8 +175,6 @@ def list_cells() -> Iterator[Any]:
             continue
         if cell.moment == "idle_shutdown" and cell.hook != "on_stop":
             continue
-        if (cell.hook, cell.moment) == ("is_alive", "shutdown") and cell.hangs:
-            continue
         if (cell.hook, cell.behavior, cell.moment) == ("on_start", "raises", "shutdown"):
             continue
         if cell.style == "plain" and cell.hook != "on_stop" and cell.hangs:
@@ -256,6 +254,21 @@ async def test_no_hook_costs_a_run_or_a_slot(
     await until(lambda: not [thread for thread in set(threading.enumerate()) - threads if "Hooks" in thread.name])
     started = sorted(read("on_start returned"))
     assert sorted(read("on_stop")) == (started[1:] if cell.skips_stop else started)
+
+
+async def test_a_run_that_is_waiting_for_a_check_does_not_start_after_the_grace_period(
+    sqlite_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("ACTOR_SCRIPT", "is_alive returns shutdown")
+    async with build_runtime(sqlite_url, aj.Queue(1, actor=AsyncHooks), work, grace=0) as runtime:
+        for number in range(2):
+            await work.dispatch(number)
+        await until(lambda: read("is_alive"))
+        closing = asyncio.create_task(runtime.close())
+        await until(lambda: "grace period" in caplog.text)
+        release()
+        await closing
+    assert read("work") == [0]
 
 
 async def test_queues_stop_their_actors_concurrently(sqlite_url: str, timeouts: Timeouts) -> None:
