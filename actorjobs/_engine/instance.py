@@ -149,7 +149,8 @@ class LocalInstance:
         failure = await self._call_with_hooks(self.actor.on_start)
         self._started.set_result(failure)
         if failure is not None:
-            return None
+            # After `stop`, the caller is waiting for this task instead of the start.
+            return failure if self._may_stop.done() and failure is not CANCELED else None
         await self._wait_for_stop()
         if self._may_stop.cancelled():
             return None

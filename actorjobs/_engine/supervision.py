@@ -333,7 +333,7 @@ class PoolActor:
             event = f"{kind}.on_stop() failed"
         else:
             hook = "on_start"
-            event = f"{kind} did not stop when its start was interrupted"
+            event = f"{kind} did not stop cleanly when its start was interrupted"
         if instance.restart_reason is RestartReason.CRASHED:
             event = f"{kind} crashed"
         try:

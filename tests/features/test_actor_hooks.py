@@ -175,8 +175,6 @@ def list_cells() -> Iterator[Any]:
             continue
         if cell.moment == "idle_shutdown" and cell.hook != "on_stop":
             continue
-        if (cell.hook, cell.behavior, cell.moment) == ("on_start", "raises", "shutdown"):
-            continue
         if cell.style == "plain" and cell.hook != "on_stop" and cell.hangs:
             continue
         marks = []
