@@ -4,7 +4,7 @@ A run passes through the modules in this order:
 
 - `dispatch` accepts the run.
 - `fetcher` claims it.
-- `pool` assigns it to an actor.
+- `pool` assigns it to an actor, through its `mailbox`.
 - `supervision` checks that actor's `instance`, and replaces it if necessary.
 - `executor` performs one attempt.
 - `attempt` holds that attempt's claim and context, and builds its settlement.

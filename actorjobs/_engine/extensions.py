@@ -43,6 +43,10 @@ class ClaimStrategy(Protocol):
         """
         ...
 
+    def may_wait(self, claim: Claim) -> bool:
+        """Return whether a run may still start long after this strategy has claimed it."""
+        ...
+
     def settled(self, claim: Claim) -> None:
         """Handle the settlement of a claim that this strategy returned."""
         ...

@@ -10,7 +10,7 @@ import asyncio
 import inspect
 import threading
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import nullcontext
 from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, NamedTuple, Protocol
@@ -24,7 +24,7 @@ from actorjobs._model.actors import RestartReason
 from actorjobs._support.annotations import is_async
 from actorjobs._support.framework_hooks import call_with_hooks
 from actorjobs._support.threads import SerialExecutor
-from actorjobs._tasks import capture_result, start_task
+from actorjobs._tasks import Cancellation, capture_result, start_task
 
 
 class Failure(NamedTuple):
@@ -61,7 +61,12 @@ class Instance(Protocol):
 
     @property
     def has_check(self) -> bool:
-        """Whether the actor overrides `is_alive`."""
+        """Whether to call `check` before the next run, as for an overridden `is_alive`."""
+        ...
+
+    @property
+    def crashed(self) -> asyncio.Future[None]:
+        """A future that is resolved if the instance's task group or process fails."""
         ...
 
     @property
@@ -78,7 +83,7 @@ class Instance(Protocol):
         ...
 
     def stop(self) -> asyncio.Future[Failure | None]:
-        """Interrupt `on_start`, or call `on_stop` if it has returned.
+        """Interrupt `on_start` or `is_alive`, and call `on_stop` if `on_start` has returned.
 
         If the instance has crashed, the result is the cause.
         """
@@ -96,9 +101,8 @@ InstanceFactory = Callable[[int], Awaitable[Instance]]
 class LocalInstance:
     """An instance that lives in this process.
 
-    `on_start` and `on_stop` share a task, because an anyio task group must be left in
-    the task that entered it. That task does nothing else, because a failed group cancels
-    it.
+    Its hooks share a task, because an anyio task group must be left in the task that
+    entered it. That task does nothing else, because a failed group cancels it.
     """
 
     def __init__(self, actor: Actor, thread: SerialExecutor | None) -> None:
@@ -106,14 +110,19 @@ class LocalInstance:
         loop = asyncio.get_running_loop()
         self.actor = actor
         self.thread = thread
-        self.has_check = overrides_check(actor)
         self.crashed: asyncio.Future[None] = loop.create_future()
-        """A future that is resolved if the hooks' task is canceled between the hooks."""
         self._started: asyncio.Future[Failure | None] = loop.create_future()
-        self._may_stop: asyncio.Future[None] = loop.create_future()
-        self._variables = copy_context()
+        self._checks: asyncio.Queue[asyncio.Future[Failure | bool] | None] = asyncio.Queue()
+        """The outcome of each requested check, followed by `None` to stop."""
         self._thread_variables: Context | None = None
-        self._checking: asyncio.Task[Failure | bool] | None = None
+        self._is_interruptible = False
+        """Whether `stop` should cancel the hook that is running."""
+        self._is_stopping = False
+        self._is_closed = False
+
+    @property
+    def has_check(self) -> bool:
+        return getattr(self.actor.is_alive, "__func__", None) is not Actor.is_alive
 
     @property
     def restart_reason(self) -> RestartReason | None:
@@ -124,71 +133,89 @@ class LocalInstance:
         return None
 
     def start(self) -> asyncio.Future[Failure | None]:
-        self._task = start_task(self._live(), name=f"hooks of {type(self.actor).__name__}", context=self._variables)
+        self._task = start_task(self._live(), name=f"hooks of {type(self.actor).__name__}")
         self._task.add_done_callback(lambda _task: self._started.cancel())  # It can be canceled before its first step.
+        self._interruption = Cancellation(self._task)
         return self._started
 
     def check(self) -> asyncio.Future[Failure | bool]:
-        self._checking = start_task(self._check(), context=self._variables.copy())
-        return self._checking
+        outcome: asyncio.Future[Failure | bool] = asyncio.get_running_loop().create_future()
+        self._checks.put_nowait(outcome)
+        return outcome
 
     def stop(self) -> asyncio.Future[Failure | None]:
-        self._may_stop.set_result(None)
-        if self._checking is not None:
-            self._checking.cancel()
-        # A thread cannot be interrupted, so let a plain `on_start` return, and then call `on_stop`.
-        if not self._started.done() and is_async(self.actor.on_start):
-            self._task.cancel()
+        self._is_stopping = True
+        self._checks.put_nowait(None)
+        if self._is_interruptible:
+            self._interruption.force()
         return self._task
 
     async def close(self) -> None:
-        self._may_stop.cancel()
+        self._is_closed = True
+        self._checks.put_nowait(None)
         self._task.cancel()
 
     async def _live(self) -> Failure | None:
-        failure = await self._call_with_hooks(self.actor.on_start)
+        if self._is_stopping:
+            return None
+        failure = await self._call_with_hooks(self._start)
         self._started.set_result(failure)
         if failure is not None:
             # After `stop`, the caller is waiting for this task instead of the start.
-            return failure if self._may_stop.done() and failure is not CANCELED else None
-        await self._wait_for_stop()
-        if self._may_stop.cancelled():
+            return failure if self._is_stopping and failure is not CANCELED else None
+        await self._answer_checks()
+        if self._is_closed:  # A replacement may already be using the resource.
             return None
-        failure = await self._call_with_hooks(self.actor.on_stop)
+        self._interruption.withdraw()
+        failure = await self._call_with_hooks(partial(self._call, self.actor.on_stop))
         if self.crashed.done() and failure in (None, CANCELED):
             return SCOPE_CANCELED
         return failure
 
-    async def _wait_for_stop(self) -> None:
-        """Wait even after a crash, so that `on_stop` does not overlap the run in progress."""
+    async def _start(self) -> None:
+        # A thread cannot be interrupted, so let a plain `on_start` return, and then call `on_stop`.
+        self._is_interruptible = not _is_plain(self.actor.on_start)
         try:
-            await asyncio.wait({self._may_stop})
-        except asyncio.CancelledError:
-            self.crashed.set_result(None)
-        while not self._may_stop.done():
-            # Without the shield, a canceled anyio scope would cancel every wait.
-            with suppress(asyncio.CancelledError), anyio.CancelScope(shield=True):
-                await asyncio.wait({self._may_stop})
+            await self._call(self.actor.on_start)
+        finally:
+            self._is_interruptible = False
 
-    async def _check(self) -> Failure | bool:
-        async def is_alive() -> bool:
+    async def _answer_checks(self) -> None:
+        """Return only after `stop`, even after a crash, so that `on_stop` does not overlap a run."""
+        while True:
+            try:
+                # Without the shield, a canceled anyio scope would cancel every wait.
+                with anyio.CancelScope(shield=True) if self.crashed.done() else nullcontext():
+                    outcome = await self._checks.get()
+            except asyncio.CancelledError:
+                if not self.crashed.done():
+                    self.crashed.set_result(None)
+                continue
+            if outcome is None or self._is_stopping:
+                return
+            result, error = await capture_result(self._check)
+            outcome.set_result(_describe(error) or result)
+
+    async def _check(self) -> bool:
+        self._is_interruptible = True
+        try:
             return bool(await self._call(self.actor.is_alive))
+        finally:
+            self._is_interruptible = False
 
-        result, error = await capture_result(is_alive)
-        return _describe(error) or bool(result)
-
-    async def _call_with_hooks(self, hook: Callable[[], Any]) -> Failure | None:
-        _, error = await capture_result(partial(call_with_hooks, partial(self._call, hook)))
+    async def _call_with_hooks(self, work: Callable[[], Awaitable[Any]]) -> Failure | None:
+        _, error = await capture_result(partial(call_with_hooks, work))
         return _describe(error)
 
     async def _call(self, hook: Callable[[], Any]) -> Any:
-        if self.thread is None or is_async(hook):
-            return await hook()
-        # Plain hooks share their variables, so that `on_stop` can exit what `on_start` has entered.
-        if self._thread_variables is None:
-            self._thread_variables = copy_context()
-        result = await run_in_thread(hook, self.thread, shield=False, variables=self._thread_variables)
-        return await result if inspect.isawaitable(result) else result  # A decorator can hide a coroutine function.
+        if self.thread is not None and _is_plain(hook):
+            # Plain hooks share their variables, so that `on_stop` can exit what `on_start` has entered.
+            if self._thread_variables is None:
+                self._thread_variables = copy_context()
+            result = await run_in_thread(hook, self.thread, shield=False, variables=self._thread_variables)
+        else:
+            result = hook()
+        return await result if inspect.isawaitable(result) else result
 
 
 class _ThreadedInstance(LocalInstance):
@@ -208,9 +235,9 @@ class _ThreadedInstance(LocalInstance):
 async def create_local_instance(make: Callable[[], Actor], app: Any, index: int) -> Instance:
     """Create an instance in the worker, with a thread if any of its hooks is plain."""
     actor = create_actor(make, app, index)
-    if all(is_async(hook) for hook in (actor.on_start, actor.is_alive, actor.on_stop)):
-        return LocalInstance(actor, None)
-    return _ThreadedInstance(actor)
+    if any(_is_plain(hook) for hook in (actor.on_start, actor.is_alive, actor.on_stop)):
+        return _ThreadedInstance(actor)
+    return LocalInstance(actor, None)
 
 
 def create_actor(make: Callable[[], Actor], app: Any, index: int) -> Actor:
@@ -220,8 +247,9 @@ def create_actor(make: Callable[[], Actor], app: Any, index: int) -> Actor:
     return actor
 
 
-def overrides_check(actor: Actor | type[Actor]) -> bool:
-    return getattr(actor.is_alive, "__func__", actor.is_alive) is not Actor.is_alive
+def _is_plain(hook: Callable[[], Any]) -> bool:
+    """Return `False` for a coroutine function, even behind a decorator with a plain wrapper."""
+    return not is_async(hook) and not is_async(inspect.unwrap(hook))
 
 
 def _describe(error: BaseException | None) -> Failure | None:

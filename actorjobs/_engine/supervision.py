@@ -6,10 +6,11 @@ steps:
 1. **Start.** Create the instance, and call `on_start` for at most `start_timeout`. After
    a failure, back off and try a new instance. The first instance of a slot waits until
    every earlier instance with its index has stopped.
-2. **Take a claim** from the mailbox.
-3. **Check.** An instance that has crashed is unusable. Otherwise, call an overridden
-   `is_alive`, except before the first run of an instance that has just started. If the
-   check fails, return the claim to the mailbox, where it waits for a replacement.
+2. **Take a claim** from the mailbox. If the instance crashes first, go to step 5. A crash
+   right after the start counts as a failed start.
+3. **Check.** Call an overridden `is_alive`, except before the first run of an instance
+   that has just started. If the check fails, return the claim to the mailbox, where it
+   waits for another instance, and go to step 5.
 4. **Perform** the run, and repeat from step 2 unless there is a `RestartReason`.
 5. **Stop.** Call `on_stop` for at most `STOP_TIMEOUT`, if `on_start` has returned. Then
    release the instance's thread or process, and repeat from step 1.
@@ -28,26 +29,26 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import random
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from contextvars import Context
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 from actorjobs._codec import clip
 from actorjobs._engine.attempt import Slot
 from actorjobs._engine.fetcher import Load
 from actorjobs._engine.instance import CANCELED, Failure, Instance, InstanceFactory
+from actorjobs._engine.mailbox import Mailbox, WaitingClaim
 from actorjobs._model.actors import RestartReason
 from actorjobs._model.claims import Claim
 from actorjobs._model.retry import Exponential
 from actorjobs._support.clock import Clock
-from actorjobs._tasks import Background, ErrorLog, guard_cancellation
+from actorjobs._tasks import Background, Cancellation, ErrorLog, guard_cancellation
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -74,21 +75,15 @@ The cap is low because the service that the actor connects to may recover at any
 """
 
 MAX_IMMEDIATE_RESTARTS = 5
-"""The number of consecutive `RestartActor` errors that replace a pool without a backoff."""
+RESTART_WINDOW_SECONDS = 30.0
+"""The period in which `RestartActor` may replace a pool `MAX_IMMEDIATE_RESTARTS` times.
 
-LOOP_RESET_SECONDS = 10.0
-"""The time without a start after which a restart loop is no longer reported."""
+Further restarts back off. Runs that succeed in between make no difference, because they
+do not reduce the load on the server.
+"""
 
 RESTART_LOOP = "Handlers keep raising RestartActor, so each restart is delayed."
 EARLY_CRASH = Failure("The actor crashed right after on_start() returned.")
-
-
-class WaitingClaim(NamedTuple):
-    """A claim in a pool's mailbox."""
-
-    claim: Claim
-    received_at: float
-    """The monotonic time at which the pool received the claim."""
 
 
 class Restarts:
@@ -107,44 +102,32 @@ class Restarts:
         self._queue = queue
         self._load = load
         self._clock = clock
-        self._consecutive_requests = 0
-        self._started_at = -math.inf
+        self._requested_at: deque[float] = deque()
 
-    @property
-    def delayed_requests(self) -> int:
-        """The number of consecutive `RestartActor` errors that have caused a backoff."""
-        return max(self._consecutive_requests - MAX_IMMEDIATE_RESTARTS, 0)
+    def count_excess_requests(self) -> int:
+        """Return the number of recent `RestartActor` errors that exceed the limit."""
+        window_start = self._clock.monotonic() - RESTART_WINDOW_SECONDS
+        while self._requested_at and self._requested_at[0] <= window_start:
+            self._requested_at.popleft()
+        return max(len(self._requested_at) - MAX_IMMEDIATE_RESTARTS, 0)
 
     @property
     def unavailable_reason(self) -> str | None:
         """The reason that the pool's actors cannot perform runs, or `None`."""
-        has_no_actor = self._load.ready == 0
-        if has_no_actor and self.start_error.last_error is not None:
+        if self._load.ready == 0 and self.start_error.last_error is not None:
             return clip(f"An actor failed to start: {self.start_error.last_error}", MAX_REASON_LENGTH)
-        # Only a run can end the loop, so stop reporting it if the queue has gone quiet.
-        has_just_started = self._clock.monotonic() - self._started_at < LOOP_RESET_SECONDS
-        if self.delayed_requests and (has_no_actor or has_just_started):
-            return RESTART_LOOP
-        return None
+        return RESTART_LOOP if self.count_excess_requests() else None
 
     def record_error(self, summary: str) -> None:
         self.last_error = clip(" ".join(summary.split()), MAX_REASON_LENGTH)
-
-    def record_start(self) -> None:
-        self._started_at = self._clock.monotonic()
-        self.start_error.clear()
 
     def record_request(self, claim: Claim) -> None:
         """Record that a run has replaced the pool by raising `RestartActor`."""
         # The message may quote the payload, so it stays with the run, where it can be encrypted and erased.
         self.record_error(f"Run {claim.run_id} ({claim.job}) raised RestartActor.")
-        self._consecutive_requests += 1
-        if self.delayed_requests == 1:
+        self._requested_at.append(self._clock.monotonic())
+        if self.count_excess_requests() == 1:
             logger.error("Queue %s: %s", self._queue, RESTART_LOOP)
-
-    def record_run(self) -> None:
-        """Record that a run has ended without raising `RestartActor`."""
-        self._consecutive_requests = 0
 
 
 class Phase(Enum):
@@ -168,7 +151,7 @@ class PoolActor:
 
     name: str
     index: int
-    mailbox: asyncio.Queue[WaitingClaim]
+    mailbox: Mailbox
     perform: Callable[[WaitingClaim, Slot], Awaitable[None]]
     """A function that performs one run and returns when its handler has finished."""
     requeue: Callable[[WaitingClaim], None]
@@ -252,7 +235,7 @@ class PoolActor:
         while self.predecessors:
             await self.predecessors[-1].task.wait_stopped()
             self.predecessors.pop()
-        setbacks = self.failed_starts or self.restarts.delayed_requests
+        setbacks = self.failed_starts or self.restarts.count_excess_requests()
         if setbacks:
             self.phase = Phase.BACKING_OFF
             await self.clock.sleep(START_BACKOFF.after(setbacks, random.random))
@@ -271,7 +254,7 @@ class PoolActor:
         if failure is not None:
             self._record_failed_start(failure)
             return False
-        self.restarts.record_start()
+        self.restarts.start_error.clear()
         return True
 
     def _record_failed_start(self, failure: Failure) -> None:
@@ -283,29 +266,56 @@ class PoolActor:
     async def _serve(self, instance: Instance) -> None:
         """Perform runs until the instance must be replaced."""
         slot = Slot(self.name, instance.actor, is_isolated=self.isolated, thread=instance.thread)
-        fresh_until = self.clock.monotonic() + FRESH_SECONDS
-        while True:
-            waiting = await self.task.idle(self.mailbox.get)
-            is_fresh = self.clock.monotonic() < fresh_until
-            fresh_until = -math.inf
-            if is_fresh and instance.restart_reason is not None:
-                self.requeue(waiting)
-                self._record_failed_start(EARLY_CRASH)  # Without a backoff, this could repeat and perform no run.
-                return
-            self.failed_starts = 0
-            try:
-                reason = None if is_fresh else await self._check(instance)
-            except asyncio.CancelledError:
-                self.requeue(waiting)
-                raise
-            if reason is None:
-                await self.perform(waiting, slot)
-                reason = _find_restart_reason(instance, slot)
-            else:
-                self.requeue(waiting)
+        started_at = self.clock.monotonic()
+        waiting = await self._take_claim(instance, is_first=True)
+        is_fresh = self.clock.monotonic() - started_at < FRESH_SECONDS
+        if is_fresh and waiting is None:  # Without a backoff, this could repeat forever and perform no run.
+            self._record_failed_start(EARLY_CRASH)
+            return
+        self.failed_starts = 0
+        while waiting is not None:
+            reason = await self._check_and_perform(instance, waiting, slot, is_fresh=is_fresh)
             if reason is not None:
                 self._restart_reason = reason
                 return
+            is_fresh = False
+            waiting = await self._take_claim(instance, is_first=False)
+        self._restart_reason = RestartReason.CRASHED
+
+    async def _take_claim(self, instance: Instance, *, is_first: bool) -> WaitingClaim | None:
+        """Wait for a claim, or return `None` if the instance crashes first."""
+        task = asyncio.current_task()
+        assert task is not None
+        interruption = Cancellation(task)
+        instance.crashed.add_done_callback(interruption.request)
+        try:
+            waiting = await self.task.idle(partial(self.mailbox.get, for_new_instance=is_first))
+        except asyncio.CancelledError:
+            if not interruption.withdraw():
+                raise
+            return None
+        finally:
+            interruption.withdraw()
+            instance.crashed.remove_done_callback(interruption.request)
+        if instance.crashed.done():
+            self.requeue(waiting)
+            return None
+        return waiting
+
+    async def _check_and_perform(
+        self, instance: Instance, waiting: WaitingClaim, slot: Slot, *, is_fresh: bool
+    ) -> RestartReason | None:
+        """Perform or requeue a run, and return any reason to replace the instance."""
+        try:
+            reason = None if is_fresh else await self._check(instance)
+        except asyncio.CancelledError:
+            self.requeue(waiting)
+            raise
+        if reason is not None:
+            self.requeue(waiting)
+            return reason
+        await self.perform(waiting, slot)
+        return _find_restart_reason(instance, slot)
 
     async def _check(self, instance: Instance) -> RestartReason | None:
         """Return the reason that the instance cannot perform a run, if there is one."""
@@ -334,7 +344,7 @@ class PoolActor:
         else:
             hook = "on_start"
             event = f"{kind} did not stop cleanly when its start was interrupted"
-        if instance.restart_reason is RestartReason.CRASHED:
+        if instance.crashed.done():
             event = f"{kind} crashed"
         try:
             failure = await self._wait(instance.stop(), hook, STOP_TIMEOUT)

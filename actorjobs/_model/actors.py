@@ -21,7 +21,7 @@ class RestartReason(StrEnum):
     CRASHED = "crashed"
     """The child process died, or a task group that `on_start` entered failed."""
     RECYCLED = "recycled"
-    """The child process reached `recycle_after` or a resource limit."""
+    """The child process reached `recycle_after`, or is short of memory or file descriptors."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

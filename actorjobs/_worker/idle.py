@@ -68,7 +68,7 @@ class IdleCheck:
     @property
     def is_idle(self) -> bool:
         """Whether no attempt, write, dependency check, or published job is in flight."""
-        if any(pool.is_starting or pool.fetcher.is_postponed for pool in self._worker.pools):
+        if any(pool.awaits_instance or pool.fetcher.is_postponed for pool in self._worker.pools):
             return False
         is_quiet = self._writer.is_idle and self._resolver.is_idle
         return is_quiet and not self._has_runs() and self._worker.services.notifier.is_idle

@@ -50,6 +50,10 @@ class LimitAwareStrategy:
             return request.partitioned
         return not request.partitioned
 
+    def may_wait(self, claim: Claim) -> bool:
+        """Return `False` under a rate limit, which counts a start at the time of the claim."""
+        return not self._partitions.limits_rate(claim.partition_key)
+
     def settled(self, claim: Claim) -> None:
         """Wake the pools whose runs may have been waiting for this claim's limits."""
         if not claim.partition_key:

@@ -137,7 +137,8 @@ class JobHarness:
         """Perform all due runs and the runs they dispatch, without advancing time.
 
         A handler that awaits anything other than a durable operation gets five real
-        seconds to finish. After that, it is assumed to be waiting for the test.
+        seconds to finish. After that, it is assumed to be waiting for the test. The backoff
+        after an actor's failed start, or after a sixth `RestartActor`, needs `advance`.
 
         Raises:
             InvalidOption: A session has committed a dispatch, but only to a savepoint of

@@ -39,6 +39,8 @@ class Actors:
         self.start_errors: list[BaseException] = []
         self.stop_error: BaseException | None = None
         self.liveness: bool | BaseException = True
+        self.dead: set[int] = set()
+        """The numbers of the actors whose checks fail regardless of `liveness`."""
         self.hanging: dict[str, asyncio.Event] = {}
         """An event to wait for, by the name of a hook."""
 
@@ -71,7 +73,7 @@ class RecordingActor(aj.Actor):
         await self.actors.record("check", self.number)
         if isinstance(self.actors.liveness, BaseException):
             raise self.actors.liveness
-        return self.actors.liveness
+        return self.actors.liveness and self.number not in self.actors.dead
 
     async def on_stop(self) -> None:
         await self.actors.record("stop", self.number)
@@ -415,27 +417,61 @@ class TestChecks:
         await engine.clock.settle()
         assert (engine.started, engine.outcomes) == ([], [("a", "interrupted")])
 
-    async def test_actor_without_a_check_starts_no_task_for_it(
-        self, engine: Engine, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
+    @pytest.mark.parametrize("concurrency", [2, 10])
+    async def test_slow_check_that_always_fails_does_not_starve_a_run(self, engine: Engine, concurrency: int) -> None:
+        class Slow(aj.Actor):
+            async def is_alive(self) -> bool:
+                await engine.clock.sleep(2)
+                return False
+
+        await engine.start_pool(concurrency, make_actor=Slow)
+        await engine.clock.advance(1)
+        await engine.enqueue("a")
+        await engine.clock.advance(5)
+        assert (engine.started, engine.outcomes) == (["a"], [])
+
+    async def test_healthy_actor_takes_the_run_of_a_dead_actor(self, engine: Engine, actors: Actors) -> None:
+        await engine.start_pool(2, make_actor=actors)
+        await engine.clock.advance(1)
+        actors.hang("start")
+        actors.dead = {1}
+        await engine.enqueue("a")
+        assert find_actor(engine, "a").number == 2
+
+    async def test_run_that_is_canceled_during_its_check_does_not_start(self, engine: Engine, actors: Actors) -> None:
+        pool = await engine.start_pool(make_actor=actors)
+        may_finish = actors.hang("check")
+        await engine.clock.advance(1)
+        await engine.enqueue("a")
+        pool.apply_cancellations({"a": False})
+        may_finish.set()
+        await engine.clock.settle()
+        assert (engine.started, engine.outcomes) == ([], [("a", "interrupted")])
+        await engine.enqueue("a", attempt=2)  # An operator has retried it.
+        assert engine.started == ["a"]
+
+    async def test_default_check_is_not_called(self, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delattr("actorjobs._engine.instance.LocalInstance.check")
         await engine.start_pool(make_actor=aj.Actor)
         await engine.enqueue("a", "b")
         await engine.end("a")
         assert engine.started == ["a", "b"]
 
-    async def test_check_sees_the_variables_that_the_start_has_set(self, engine: Engine) -> None:
-        class Regional(aj.Actor):
+    async def test_check_that_the_start_assigns_is_called_in_the_same_task(self, engine: Engine) -> None:
+        class Scoped(aj.Actor):
             async def on_start(self) -> None:
-                region.set("eu")
+                vars(self)["is_alive"] = self.record_task
+                await self.record_task()
 
-            async def is_alive(self) -> bool:
-                return region.get() == "eu"
+            async def record_task(self) -> bool:
+                tasks.append(asyncio.current_task())
+                return True
 
-        pool = await engine.start_pool(make_actor=Regional)
+        tasks: list[object] = []
+        await engine.start_pool(make_actor=Scoped)
         await engine.clock.advance(1)
         await engine.enqueue("a")
-        assert (engine.started, get_status(pool).restarts) == (["a"], {})
+        assert tasks == [tasks[0]] * 2
 
 
 class TestWaitingClaims:
@@ -469,7 +505,7 @@ class TestWaitingClaims:
     @pytest.mark.parametrize("event", ["pause", "shutdown", "cancellation"])
     async def test_claim_that_should_no_longer_start_is_released(self, engine: Engine, pool: Pool, event: str) -> None:
         await engine.enqueue("a")
-        pool.release_canceled({"other"})
+        pool.apply_cancellations({"other": False})
         await engine.clock.advance(5)
         assert engine.outcomes == []
         if event == "pause":
@@ -477,7 +513,7 @@ class TestWaitingClaims:
         elif event == "shutdown":
             await pool.fetcher.stop()
         else:
-            pool.release_canceled({"a"})
+            pool.apply_cancellations({"a": False})
         await engine.clock.advance(1)
         assert (engine.started, engine.outcomes) == ([], [("a", "interrupted")])
 
@@ -492,6 +528,33 @@ class TestWaitingClaims:
         await engine.clock.settle()
         assert engine.started == started
 
+    async def test_claim_waits_although_another_slot_cannot_start(self, engine: Engine) -> None:
+        class Device(aj.Actor):
+            async def on_start(self) -> None:
+                if self.index == 1:
+                    raise OSError("No such device.")
+                await engine.clock.sleep(3)
+
+            async def is_alive(self) -> bool:
+                return False
+
+        await engine.start_pool(2, make_actor=Device)
+        await engine.clock.advance(5)
+        await engine.enqueue("a")
+        await engine.clock.advance(5)
+        assert (engine.started, engine.outcomes) == (["a"], [])
+
+    async def test_reserved_claim_goes_to_any_actor_if_no_instance_can_start(
+        self, engine: Engine, actors: Actors
+    ) -> None:
+        await engine.start_pool(3, make_actor=actors)
+        await engine.clock.advance(1)
+        actors.dead = {1, 2}
+        actors.start_errors = [OSError() for _ in range(20)]
+        await engine.enqueue("a")
+        await engine.clock.advance(1)
+        assert (find_actor(engine, "a").number, engine.outcomes) == (3, [])
+
     async def test_prefetched_run_does_not_wait_for_a_busy_predecessor(self, engine: Engine, actors: Actors) -> None:
         pool = await engine.start_pool(2, make_actor=actors)
         pool.load.average_seconds = 0.0
@@ -504,7 +567,7 @@ class TestWaitingClaims:
 class TestRestartLoop:
     @pytest.fixture
     async def pool(self, engine: Engine, actors: Actors) -> Pool:
-        """Return a pool of two actors that has been replaced five times in a row."""
+        """Return a pool of two actors that has been replaced five times."""
         pool = await engine.start_pool(2, make_actor=actors)
         for number in range(5):
             await self.request_restart(engine, str(number))
@@ -515,26 +578,25 @@ class TestRestartLoop:
         await engine.enqueue(run_id)
         await engine.end(run_id, aj.RestartActor("ada@example.org was rejected"))
 
-    async def test_further_restarts_back_off_until_a_run_ends_otherwise(self, engine: Engine, pool: Pool) -> None:
+    async def test_further_restarts_back_off_although_other_runs_succeed(self, engine: Engine, pool: Pool) -> None:
         for seconds in (0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5, 5):
             await self.request_restart(engine, "looping")
             await engine.clock.advance(0.9 * seconds)
-            assert (get_status(pool).ready, pool.is_starting) == (0, False)
+            assert (get_status(pool).ready, pool.is_starting, pool.awaits_instance) == (0, False, True)
             await engine.clock.advance(0.3 * seconds)
+            await engine.enqueue("a")
+            await engine.end("a")
             assert get_status(pool).ready == 2
             assert pool.unavailable_reason == "Handlers keep raising RestartActor, so each restart is delayed."
-        await engine.enqueue("a")
-        await engine.end("a")
-        assert pool.unavailable_reason is None
-        await self.request_restart(engine, "b")
-        assert get_status(pool).ready == 2
 
-    async def test_quiet_queue_becomes_healthy_again(self, engine: Engine, pool: Pool) -> None:
+    async def test_restarts_are_forgotten_after_30_seconds(self, engine: Engine, pool: Pool) -> None:
         await self.request_restart(engine, "a")
-        await engine.clock.advance(10)
+        await engine.clock.advance(29)
         assert pool.unavailable_reason is not None
         await engine.clock.advance(1)
         assert (pool.unavailable_reason, pool.is_failing) == (None, False)
+        await self.request_restart(engine, "b")
+        assert get_status(pool).ready == 2
 
     async def test_each_instance_is_counted_and_the_message_stays_with_its_run(self, pool: Pool) -> None:
         status = get_status(pool)
@@ -590,12 +652,13 @@ class TestTaskGroups:
         assert status.restarts == {"crashed": 1}
         assert status.last_error == "Actor crashed: ConnectionError: The server hung up."
 
-    async def test_idle_actor_is_replaced_before_its_next_run(self, engine: Engine, create_group: Any) -> None:
-        await engine.start_pool(make_actor=lambda: Client(create_group, []))
+    async def test_idle_actor_is_replaced_immediately(self, engine: Engine, create_group: Any) -> None:
+        pool = await engine.start_pool(make_actor=lambda: Client(create_group, []))
         await engine.enqueue("a")
         await engine.end("a")
         engine.contexts["a"].actor(Client).hang_up.set()
         await engine.clock.settle()
+        assert get_status(pool).restarts == {"crashed": 1}
         await engine.enqueue("b")
         assert not engine.contexts["b"].actor(Client).hang_up.is_set()
 
@@ -631,17 +694,15 @@ class TestPlainHooks:
         assert started_in is stopped_in is not threading.current_thread()
         await until(lambda: not started_in.is_alive())
 
-    async def test_decorator_may_hide_an_async_hook(self, engine: Engine) -> None:
+    async def test_decorated_async_hook_is_not_plain(self, engine: Engine) -> None:
         def decorate(hook: Callable[[Any], Awaitable[None]]) -> Callable[[Any], Awaitable[None]]:
             return wraps(hook)(lambda self: hook(self))
 
         class Decorated(aj.Actor):
             @decorate
             async def on_start(self) -> None:
-                threads.append(threading.current_thread())
+                pass
 
-        threads: list[threading.Thread] = []
-        pool = await engine.start_pool(make_actor=Decorated)
-        await until(lambda: pool.load.ready)
-        await pool.stop()
-        assert threads == [threading.current_thread()]
+        await engine.start_pool(make_actor=Decorated)
+        await engine.enqueue("a")
+        assert engine.executor.running["a"].slot.thread is None

@@ -27,7 +27,7 @@ from tests.features.hooked_actors import AsyncHooks, Item, PlainHooks, get_path,
 from tests.support.processes import is_alive
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
-TIMEOUTS = {"on_start": 1001.0, "is_alive": 1002.0, "on_stop": 1003.0, "exit": 1004.0}
+TIMEOUTS = {"on_start": 1001.0, "is_alive": 1002.0, "on_stop": 1003.0}
 """Distinct values that identify the timers. Only `Timeouts.expire` makes them expire."""
 
 ISOLATIONS = [None, pytest.param("process", marks=pytest.mark.slow)]
@@ -50,7 +50,7 @@ class Timeouts:
         monkeypatch.setattr(aj.Actor, "start_timeout", TIMEOUTS["on_start"])
         monkeypatch.setattr(supervision, "IS_ALIVE_TIMEOUT", TIMEOUTS["is_alive"])
         monkeypatch.setattr(supervision, "STOP_TIMEOUT", TIMEOUTS["on_stop"])
-        monkeypatch.setattr(isolated_actor, "EXIT_TIMEOUT", TIMEOUTS["exit"])
+        monkeypatch.setattr(isolated_actor, "EXIT_TIMEOUT", TIMEOUT_SECONDS)
 
     def find(self, hook: str) -> list[asyncio.TimerHandle]:
         return [timer for delay, timer in self._timers if delay == TIMEOUTS[hook] and not timer.cancelled()]
@@ -119,7 +119,7 @@ class Cell(NamedTuple):
             return []
         blocks_stop = {
             "on_start": (self.is_plain or self.behavior == "ignores") and not self.is_isolated,
-            "is_alive": self.is_plain,  # `on_stop` needs the same thread.
+            "is_alive": self.is_plain or self.behavior == "ignores",  # `on_stop` needs the same thread or task.
             "on_stop": True,
         }
         first = [self.hook] if self.moment == "backlog" and self.hook != "on_stop" else []
@@ -127,10 +127,10 @@ class Cell(NamedTuple):
 
     @property
     def skips_stop(self) -> bool:
-        """Whether the first child is killed, because it is starting or a check blocks its thread."""
-        if self.hook == "on_start":
-            return self.is_isolated and self.moment == "shutdown"
-        return self.is_isolated and self.hook == "is_alive" and self.is_plain and self.hangs
+        """Whether another hook outlasts the wait for `on_stop`, or the child is killed while it starts."""
+        if self.hook == "on_start" and self.is_isolated:
+            return self.moment == "shutdown"
+        return self.hook != "on_stop" and "on_stop" in self.timeouts
 
     @property
     def restarts(self) -> dict[str, int]:
@@ -175,8 +175,6 @@ def list_cells() -> Iterator[Any]:
             continue
         if cell.moment == "idle_shutdown" and cell.hook != "on_stop":
             continue
-        if cell.style == "plain" and cell.hook != "on_stop" and cell.hangs:
-            continue
         marks = []
         if cell.is_isolated:
             marks = [pytest.mark.slow if cell in SLOW_ISOLATED_CELLS else pytest.mark.long]
@@ -217,8 +215,6 @@ async def test_no_hook_costs_a_run_or_a_slot(
             release()
         for hook in cell.timeouts:
             await timeouts.expire(hook)
-        if cell.is_isolated and (cell.hook, cell.behavior) == ("is_alive", "ignores"):
-            await timeouts.expire("exit")  # The check keeps the child's event loop from closing.
         if closing is None:
             if "start_failed" in cell.restarts:
                 await until(lambda: pool._is_backing_off)
@@ -250,8 +246,8 @@ async def test_no_hook_costs_a_run_or_a_slot(
     release()
     await until(lambda: not [task for task in asyncio.all_tasks() if task.get_name().startswith("hooks of")])
     await until(lambda: not [thread for thread in set(threading.enumerate()) - threads if "Hooks" in thread.name])
-    started = sorted(read("on_start returned"))
-    assert sorted(read("on_stop")) == (started[1:] if cell.skips_stop else started)
+    skipped = {0} if cell.skips_stop else set()
+    assert sorted(read("on_stop")) == sorted(set(read("on_start returned")) - skipped)
 
 
 async def test_a_run_that_is_waiting_for_a_check_does_not_start_after_the_grace_period(
@@ -339,3 +335,18 @@ async def test_recycling_is_counted_and_is_not_an_error(sqlite_url: str) -> None
     assert pids[0] == pids[1] != pids[2]
     assert status == ActorStatus(name="PlainHooks", ready=1, restarts={"recycled": 1}, last_error=None)
     assert read("on_stop") == [0, 1]
+
+
+@pytest.mark.slow
+async def test_a_frozen_child_is_replaced_without_an_override(
+    sqlite_url: str, timeouts: Timeouts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(isolated_actor, "IDLE_SECONDS", 0)
+    async with build_runtime(sqlite_url, aj.Queue(1, isolation="process"), work) as runtime:
+        pid = await (await work.dispatch(0)).result(timeout=TIMEOUT_SECONDS)
+        psutil.Process(pid).suspend()
+        handle = await work.dispatch(1)
+        await timeouts.expire("is_alive")
+        await timeouts.expire("on_stop")
+        assert await handle.result(timeout=TIMEOUT_SECONDS) != pid
+        assert get_status(get_pool(runtime)).restarts == {"not_alive": 1}

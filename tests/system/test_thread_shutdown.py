@@ -62,6 +62,23 @@ def stuck() -> None:
 runtime = aj.Runtime(jobs=[stuck], grace=0)
 """
 
+HUNG_ACTOR_APP = """
+import asyncio, threading
+import actorjobs as aj
+from actorjobs._engine import supervision
+
+supervision.STOP_TIMEOUT = 0.1
+
+class Mailer(aj.Actor):
+    async def on_stop(self) -> None:
+        await asyncio.to_thread(threading.Event().wait)
+
+@aj.job("test:stuck")
+def stuck() -> None: ...
+
+runtime = aj.Runtime(jobs=[stuck], queues={"default": aj.Queue(1, actor=Mailer)})
+"""
+
 
 @aj.job("test:stuck")
 def stuck() -> None:
@@ -100,3 +117,16 @@ async def test_burst_worker_exits_despite_a_hung_thread(sqlite_url: str, tmp_pat
         _, log = await worker.communicate()
         assert (worker.returncode, (await run.run()).state) == (0, aj.RunState.DEAD_LETTERED)
         assert b"dead-lettered. Exiting to stop its handler." in log
+
+
+@pytest.mark.slow
+async def test_worker_exits_although_on_stop_has_left_a_thread(sqlite_url: str, tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(HUNG_ACTOR_APP, encoding="utf-8")
+    worker = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "actorjobs", "worker", "shop:runtime", "--burst"),
+        cwd=tmp_path,
+        env={**os.environ, "ACTORJOBS_STORE_URL": sqlite_url},
+        stderr=asyncio.subprocess.PIPE,
+    )
+    _, log = await worker.communicate()
+    assert (worker.returncode, b"Mailer.on_stop() failed" in log) == (0, True)

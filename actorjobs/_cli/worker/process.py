@@ -35,7 +35,7 @@ from actorjobs._runtime.session import PoolsFailing
 from actorjobs._support import platform
 from actorjobs._support.debugger import detect_pause, reject_breakpoints
 from actorjobs._support.text import plural
-from actorjobs._tasks import wait_for_event
+from actorjobs._tasks import start_task, wait_for_event
 from actorjobs._worker.recovery.detector import has_silent_workers
 from actorjobs._worker.recovery.lease import Lease
 from actorjobs._worker.subprocesses import stop_subprocesses
@@ -171,11 +171,16 @@ def _run_worker(runtime: Runtime, options: WorkerOptions, notifier: SystemdNotif
 
 
 async def _exit_if_stuck(status: int) -> None:
-    """Exit immediately if a task ignores cancellation, which would hang the loop."""
+    """Exit immediately if a task or an `asyncio.to_thread()` call would keep the loop from closing."""
     tasks = asyncio.all_tasks() - {asyncio.current_task()}
     for task in tasks:
         task.cancel()
     if tasks and (await asyncio.wait(tasks, timeout=EXIT_TIMEOUT))[1]:
+        _exit_now(status)
+    joining = start_task(asyncio.get_running_loop().shutdown_default_executor())
+    await asyncio.wait({joining}, timeout=EXIT_TIMEOUT)
+    if not joining.done():
+        flush_open_files()
         _exit_now(status)
 
 

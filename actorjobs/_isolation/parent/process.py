@@ -111,8 +111,8 @@ class ChildProcess:
         self._started: asyncio.Future[ProcessDied | None] = self._loop.create_future()
         self._result: asyncio.Future[AttemptResult | None] = self._loop.create_future()
         self._hook_outcomes: dict[str, asyncio.Future[Failure | bool | None]] = {}
-        self.has_crashed = False
-        """Whether the child has exited without being killed, or its actor has crashed."""
+        self.crashed: asyncio.Future[None] = self._loop.create_future()
+        """A future that is resolved if the child exits without being killed, or its actor crashes."""
         self._handler: RequestHandler | None = None
         self._requests: set[asyncio.Task[None]] = set()
         self._fault: str | None = None
@@ -254,7 +254,8 @@ class ChildProcess:
         exiting = start_task(self.process.wait())
         try:
             await asyncio.wait({reading, exiting}, return_when=asyncio.FIRST_COMPLETED)
-            self.has_crashed |= not self._is_killed
+            if not self._is_killed:
+                self._record_crash()
             if self._fault is None:
                 await asyncio.wait({exiting}, timeout=EXIT_TIMEOUT)
                 if not exiting.done():
@@ -300,7 +301,7 @@ class ChildProcess:
                     outcome = Failure(*map(str, message["failure"])) if "failure" in message else message["result"]
                     self._hook_outcomes.pop(message["hook"]).set_result(outcome)
                 case "actor_crashed":
-                    self.has_crashed = True
+                    self._record_crash()
                 case "request":
                     self._start_request(message, self._handler if message["run"] == self._runs else None)
                 case "line":
@@ -314,6 +315,10 @@ class ChildProcess:
                     raise ProtocolError("Received an invalid message.")
         except Exception:  # An invalid message can cause any kind of exception.
             raise ProtocolError("Received an invalid message.") from None
+
+    def _record_crash(self) -> None:
+        if not self.crashed.done():
+            self.crashed.set_result(None)
 
     def _resolve_start(self, failure: ProcessDied | None) -> None:
         if not self._started.done():
