@@ -9,8 +9,8 @@ from actorjobs._engine.executor import Executor
 from actorjobs._engine.handler_call import HandlerCall
 from actorjobs._model.claims import Settlement
 from actorjobs._model.run import RunState, describe_state
-from actorjobs._worker.recovery.heartbeat import OpenStore
-from actorjobs._worker.recovery.lease import Lease
+from actorjobs._worker.liveness.heartbeat import OpenStore
+from actorjobs._worker.liveness.lease import Lease
 
 logger = logging.getLogger("actorjobs.worker")
 

@@ -26,11 +26,11 @@ from actorjobs._support import platform
 from actorjobs._support.text import plural
 from actorjobs._tasks import run_concurrently, start_task
 from actorjobs._worker.exit_settlements import ExitSettlements
+from actorjobs._worker.liveness.heartbeat import Heartbeat, VirtualHeartbeat
+from actorjobs._worker.liveness.lease import Lease
 from actorjobs._worker.maintenance.lease_guard import cancel_work
 from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs._worker.maintenance.task import Maintenance
-from actorjobs._worker.recovery.heartbeat import Heartbeat, VirtualHeartbeat
-from actorjobs._worker.recovery.lease import Lease
 from actorjobs._worker.subprocesses import terminate_subprocesses
 
 logger = logging.getLogger("actorjobs.worker")

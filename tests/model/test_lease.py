@@ -1,4 +1,4 @@
-"""The intervals and deadlines of a lease. See also `tests/worker/recovery/test_rules.py`."""
+"""The intervals and deadlines of a lease. See also `tests/worker/liveness/test_rules.py`."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ import pytest
 import actorjobs as aj
 from actorjobs._model.lease import SESSION_TRUST_SECONDS
 from actorjobs._support.clock import Timer, VirtualClock
-from actorjobs._worker.recovery.lease import Lease
+from actorjobs._worker.liveness.lease import Lease
 
 
 class HostClock(VirtualClock):
@@ -162,7 +162,7 @@ class Fleet:
         patch = self._stack.enter_context(pytest.MonkeyPatch.context())
         patch.setattr("actorjobs._worker.idle.STALLED_SECONDS", 0)  # The handlers do no real I/O.
         if not self._same_host:
-            patch.setattr("actorjobs._worker.recovery.lock_file.boot_id", lambda: os.urandom(18).hex())
+            patch.setattr("actorjobs._worker.liveness.lock_file.boot_id", lambda: os.urandom(18).hex())
         await self._stack.enter_async_context(self.client.client())
         self.clock._add_settle_hook(self._settle)
         return self

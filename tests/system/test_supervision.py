@@ -14,7 +14,7 @@ from uuid import uuid4
 import pytest
 
 import actorjobs as aj
-from actorjobs._worker.recovery import detector
+from actorjobs._worker.liveness import detector
 from tests.brokers.topologies import forget
 from tests.telemetry.support.measured import Measured
 

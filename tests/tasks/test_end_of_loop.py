@@ -9,7 +9,7 @@ import pytest
 APP = """
 import asyncio, logging
 import actorjobs as aj
-from actorjobs._worker.recovery import loop_monitor
+from actorjobs._worker.liveness import loop_monitor
 
 loop_monitor.WARN_AFTER_SECONDS = 3600  # A busy machine must not add a warning.
 logging.basicConfig(level=logging.WARNING, format="%(name)s: %(message)s")

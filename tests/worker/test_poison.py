@@ -14,7 +14,7 @@ from tests.conftest import MakeRuntime
 from tests.support.fleet import Fleet, Host
 from tests.support.poison import dispatch_candidate, lose
 from tests.support.waiting import TIMEOUT_SECONDS, until
-from tests.worker.recovery.test_recovery import echo, hang
+from tests.worker.liveness.test_lost_attempts import echo, hang
 
 
 async def count_losses(runtime: aj.Runtime, clock: aj.VirtualClock, run_id: str, times: int) -> list[int]:

@@ -36,8 +36,8 @@ from actorjobs._support import platform
 from actorjobs._support.debugger import detect_pause, reject_breakpoints
 from actorjobs._support.text import plural
 from actorjobs._tasks import start_task, wait_for_event
-from actorjobs._worker.recovery.detector import has_silent_workers
-from actorjobs._worker.recovery.lease import Lease
+from actorjobs._worker.liveness.detector import has_silent_workers
+from actorjobs._worker.liveness.lease import Lease
 from actorjobs._worker.subprocesses import stop_subprocesses
 from actorjobs.errors import InvalidOption, StoreUnavailable
 from actorjobs.telemetry._metrics.prometheus import MetricsServer

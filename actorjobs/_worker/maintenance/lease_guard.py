@@ -9,8 +9,8 @@ from actorjobs._engine.executor import Executor
 from actorjobs._engine.pool import Pool
 from actorjobs._model.lease import Phase
 from actorjobs._model.run import CancelReason
+from actorjobs._worker.liveness.lease import Lease
 from actorjobs._worker.maintenance.task import MaintenanceTask
-from actorjobs._worker.recovery.lease import Lease
 
 logger = logging.getLogger("actorjobs.worker")
 

@@ -12,7 +12,7 @@ from actorjobs._engine.pool import Pool
 from actorjobs._model.actors import ActorStatus
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.store import Store
-from actorjobs._worker.recovery.lease import Lease
+from actorjobs._worker.liveness.lease import Lease
 
 MAX_HELD_RUNS = 1000
 """The maximum number of held runs to publish, which bounds the size of the row."""

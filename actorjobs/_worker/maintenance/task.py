@@ -15,7 +15,7 @@ from actorjobs._tasks import Periodic
 from actorjobs.errors import StoreUnavailable
 
 if TYPE_CHECKING:
-    from actorjobs._worker.recovery.lease import Lease
+    from actorjobs._worker.liveness.lease import Lease
 
 FALLBACK_INTERVAL = 60.0
 """Seconds after which an on-demand task runs even if no poll has reported work."""

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 APP = """
 import threading
 import actorjobs as aj
-from actorjobs._worker.recovery import loop_monitor
+from actorjobs._worker.liveness import loop_monitor
 
 loop_monitor.WARN_AFTER_SECONDS = 100  # Only `skip_minutes` may cause a warning.
 checks = threading.Semaphore(0)

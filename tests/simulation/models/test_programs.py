@@ -23,7 +23,7 @@ import actorjobs as aj
 from actorjobs._model.claims import ClaimRequest, ClaimResult
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._store.records import UnblockResult
-from actorjobs._worker.recovery.lock_file import LockFile, new_owner_id, new_worker
+from actorjobs._worker.liveness.lock_file import LockFile, new_owner_id, new_worker
 from tests.simulation.models.programs import OPERATIONS, Numbers, Writer, format_program, programs
 from tests.simulation.models.reference import CALLBACK_SECONDS, PAUSE_SECONDS, Batch
 

@@ -29,7 +29,7 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import VirtualClock
-from actorjobs._worker.recovery.lease import Lease
+from actorjobs._worker.liveness.lease import Lease
 from tests.conftest import MakeRuntime
 from tests.store.conformance.retention import KEEP_NOTHING, purge
 from tests.store.databases import opening

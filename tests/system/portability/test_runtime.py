@@ -13,7 +13,7 @@ from actorjobs._codec.fingerprint import LIBRARY
 from actorjobs._model.lease import LockState
 from actorjobs._model.run import new_id
 from actorjobs._store.backends.registry import parse_url, redact_store_url
-from actorjobs._worker.recovery.lock_file import LockFile, new_owner_id, new_worker, read_lock
+from actorjobs._worker.liveness.lock_file import LockFile, new_owner_id, new_worker, read_lock
 from tests.conftest import MakeRuntime
 from tests.system.portability import app
 from tests.system.portability.project import windows_only

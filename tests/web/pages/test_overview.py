@@ -14,7 +14,7 @@ from actorjobs._store.reports import WorkerInfo
 from actorjobs._store.schedules import build_declaration
 from actorjobs._store.schema.tables import DURATION_BUCKETS
 from actorjobs._support.clock import VirtualClock
-from actorjobs._worker.recovery.lock_file import new_worker
+from actorjobs._worker.liveness.lock_file import new_worker
 from actorjobs.web import Dashboard
 from actorjobs.web._auth.permissions import local_user
 from actorjobs.web._live_updates import ChangeFeed

@@ -19,7 +19,7 @@ from starlette.applications import Starlette
 import actorjobs as aj
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.schedules import build_declaration
-from actorjobs._worker.recovery.lock_file import new_worker
+from actorjobs._worker.liveness.lock_file import new_worker
 from actorjobs.web import Dashboard, Tokens
 from actorjobs.web import _cache as cache_module
 from actorjobs.web._auth.permissions import local_user

@@ -16,7 +16,7 @@ from actorjobs._store.queues import poll as poll
 from actorjobs._store.queues import state as queues
 from actorjobs._store.store import Store
 from actorjobs._support.clock import SystemClock
-from actorjobs._worker.recovery.lock_file import new_worker
+from actorjobs._worker.liveness.lock_file import new_worker
 from tests.support.waiting import becomes, until
 
 

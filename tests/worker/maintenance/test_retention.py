@@ -10,10 +10,10 @@ from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import RunFilter, RunState
 from actorjobs._store.store import open_store
 from actorjobs._support.clock import VirtualClock
+from actorjobs._worker.liveness.lease import Lease
 from actorjobs._worker.maintenance import retention
 from actorjobs._worker.maintenance.statistics import BacklogRecorder
 from actorjobs._worker.maintenance.task import Maintenance
-from actorjobs._worker.recovery.lease import Lease
 from tests.store.conformance.support import cancel_run, envelope, insert_runs
 from tests.support.services import core_on
 

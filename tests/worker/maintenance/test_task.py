@@ -9,8 +9,8 @@ import pytest
 
 from actorjobs._store.store import open_store
 from actorjobs._support.clock import Clock, SystemClock, VirtualClock
+from actorjobs._worker.liveness.lease import MAX_LEADERS, Lease
 from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
-from actorjobs._worker.recovery.lease import MAX_LEADERS, Lease
 from tests.support.services import core_on
 from tests.support.waiting import until
 

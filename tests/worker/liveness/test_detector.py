@@ -13,9 +13,9 @@ from actorjobs._model.lease import LockState
 from actorjobs._store.engine.workers import MAX_LEADERS
 from actorjobs._store.reports import WorkerInfo
 from actorjobs._store.store import Store
-from actorjobs._worker.recovery.detector import FailureDetector, has_silent_workers
-from actorjobs._worker.recovery.lease import Lease
-from actorjobs._worker.recovery.lock_file import LockFile, new_worker
+from actorjobs._worker.liveness.detector import FailureDetector, has_silent_workers
+from actorjobs._worker.liveness.lease import Lease
+from actorjobs._worker.liveness.lock_file import LockFile, new_worker
 from tests.store.conformance.support import claim_new_run, worker
 
 
@@ -72,7 +72,7 @@ async def test_only_a_live_worker_expires_leases(
 async def test_follower_checks_each_stale_lock_file_once(
     detector: FailureDetector, lease: Lease, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("actorjobs._worker.recovery.lock_file.MAX_STALE_LOCKS", 2)
+    monkeypatch.setattr("actorjobs._worker.liveness.lock_file.MAX_STALE_LOCKS", 2)
     lease._rank = MAX_LEADERS
     for number in range(3):
         LockFile(f"another-store-{number}").close()
@@ -175,7 +175,7 @@ async def test_worker_does_not_judge_itself_and_checks_no_faster_than_the_minimu
     assert detector.interval == pytest.approx(0.4)
 
     await store.workers.declare_dead(await store.workers.list(["peer"]))
-    monkeypatch.setattr("actorjobs._worker.recovery.detector.read_lock", lambda _worker: LockState.RELEASED)
+    monkeypatch.setattr("actorjobs._worker.liveness.detector.read_lock", lambda _worker: LockState.RELEASED)
     await detector.check()
     assert (detector.interval, await is_dead(store, str(lease.owner))) == (2, False)
 

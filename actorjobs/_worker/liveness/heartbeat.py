@@ -12,8 +12,8 @@ from contextlib import AsyncExitStack, suppress
 
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
-from actorjobs._worker.recovery.lease import Lease, Write
-from actorjobs._worker.recovery.loop_monitor import TICK_SECONDS, LoopMonitor
+from actorjobs._worker.liveness.lease import Lease, Write
+from actorjobs._worker.liveness.loop_monitor import TICK_SECONDS, LoopMonitor
 from actorjobs._worker.subprocesses import stop_subprocesses
 
 logger = logging.getLogger("actorjobs.worker")

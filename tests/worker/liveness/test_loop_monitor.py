@@ -12,8 +12,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from actorjobs._worker.recovery import loop_monitor
-from actorjobs._worker.recovery.loop_monitor import STACK_FRAMES, TICK_SECONDS, LoopMonitor
+from actorjobs._worker.liveness import loop_monitor
+from actorjobs._worker.liveness.loop_monitor import STACK_FRAMES, TICK_SECONDS, LoopMonitor
 from tests.support.engine import SettlingClock
 
 current_run = ContextVar[str]("current_run")

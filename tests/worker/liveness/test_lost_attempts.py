@@ -12,8 +12,8 @@ import actorjobs as aj
 from actorjobs._cli.worker.forking import ChildPipe
 from actorjobs._store.engine.attempts import Attempts
 from actorjobs._store.engine.dispatches import Dispatches
+from actorjobs._worker.liveness.lease import Lease
 from actorjobs._worker.maintenance import rescue
-from actorjobs._worker.recovery.lease import Lease
 from tests.conftest import MakeRuntime
 from tests.support.poison import dispatch_candidate
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until

@@ -15,9 +15,9 @@ import actorjobs as aj
 from actorjobs._model.lease import LockState, Phase
 from actorjobs._store.engine.workers import MAX_LEADERS
 from actorjobs._store.store import Store
-from actorjobs._worker.recovery.heartbeat import VirtualHeartbeat
-from actorjobs._worker.recovery.lease import Lease, Write
-from actorjobs._worker.recovery.lock_file import LockFile, lock_directory, new_owner_id, read_lock
+from actorjobs._worker.liveness.heartbeat import VirtualHeartbeat
+from actorjobs._worker.liveness.lease import Lease, Write
+from actorjobs._worker.liveness.lock_file import LockFile, lock_directory, new_owner_id, read_lock
 from tests.store.conformance.support import worker
 
 

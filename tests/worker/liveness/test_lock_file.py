@@ -12,8 +12,8 @@ from weakref import WeakSet
 import pytest
 
 from actorjobs._model.lease import LockState
-from actorjobs._worker.recovery import lock_file
-from actorjobs._worker.recovery.lock_file import (
+from actorjobs._worker.liveness import lock_file
+from actorjobs._worker.liveness.lock_file import (
     LockFile,
     boot_id,
     find_stale_locks,
@@ -93,5 +93,5 @@ def test_long_host_name_is_shortened(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_system_without_a_boot_id_has_an_empty_one(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr("actorjobs._worker.recovery.lock_file.Path", lambda _path: tmp_path / "missing")
+    monkeypatch.setattr("actorjobs._worker.liveness.lock_file.Path", lambda _path: tmp_path / "missing")
     assert boot_id() == ""

@@ -20,6 +20,8 @@ from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._store.schema.tables import runs, workers
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.store import Store
+from actorjobs._worker.liveness.detector import FailureDetector
+from actorjobs._worker.liveness.lease import Lease
 from actorjobs._worker.maintenance.rescue import (
     ORPHANED_AFTER_SECONDS,
     SLOW_SEARCH_INTERVAL,
@@ -28,8 +30,6 @@ from actorjobs._worker.maintenance.rescue import (
     rescue_task,
 )
 from actorjobs._worker.maintenance.task import Maintenance
-from actorjobs._worker.recovery.detector import FailureDetector
-from actorjobs._worker.recovery.lease import Lease
 from tests.store.conformance.support import build_settlement, claim_new_run, worker
 from tests.store.databases import opening
 from tests.support.services import core_on

@@ -7,7 +7,7 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._store.store import Store, open_store
-from actorjobs._worker.recovery.lease import Lease
+from actorjobs._worker.liveness.lease import Lease
 
 
 @pytest.fixture(autouse=True)

@@ -18,10 +18,10 @@ from actorjobs._store.backends.registry import parse_url
 from actorjobs._store.backends.sqlite.database import SqliteDatabase
 from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import VirtualClock
+from actorjobs._worker.liveness import lock_file
+from actorjobs._worker.liveness.detector import FailureDetector
+from actorjobs._worker.liveness.lease import Lease
 from actorjobs._worker.maintenance.rescue import rescue
-from actorjobs._worker.recovery import lock_file
-from actorjobs._worker.recovery.detector import FailureDetector
-from actorjobs._worker.recovery.lease import Lease
 from tests.conftest import MakeRuntime
 from tests.store.conformance.support import claim_new_run
 from tests.support.services import core_on

@@ -18,9 +18,9 @@ from actorjobs._model.run import new_id
 from actorjobs._store.engine.workers import Workers
 from actorjobs._store.store import Store, open_store
 from actorjobs._tasks import run_in_new_loop
-from actorjobs._worker.recovery import heartbeat, loop_monitor
-from actorjobs._worker.recovery.lease import Lease
-from actorjobs._worker.recovery.lock_file import read_lock
+from actorjobs._worker.liveness import heartbeat, loop_monitor
+from actorjobs._worker.liveness.lease import Lease
+from actorjobs._worker.liveness.lock_file import read_lock
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
 RUN_ID = new_id()
@@ -102,7 +102,7 @@ async def test_stuck_loop_names_its_run_and_surrenders_until_it_recovers(
 
     exits: list[object] = []
     monkeypatch.setattr(heartbeat, "stop_subprocesses", lambda: exits.append("subprocesses"))
-    monkeypatch.setattr("actorjobs._worker.recovery.lease.PAUSE_SECONDS", float("inf"))
+    monkeypatch.setattr("actorjobs._worker.liveness.lease.PAUSE_SECONDS", float("inf"))
     async with beating(store, clock, exit_when_stuck=is_dedicated) as lease:
         [info] = await store.workers.list()
         with monkeypatch.context() as stuck:

@@ -10,8 +10,8 @@ from actorjobs._model.lease import DEFAULT_LEASE, MIN_LEASE, LeaseTiming, LockSt
 from actorjobs._store.reports import WorkerInfo
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
-from actorjobs._worker.recovery.lease import Lease
-from actorjobs._worker.recovery.lock_file import find_stale_locks, read_lock, remove_lock_file
+from actorjobs._worker.liveness.lease import Lease
+from actorjobs._worker.liveness.lock_file import find_stale_locks, read_lock, remove_lock_file
 
 SEARCH_SECONDS = 30.0
 

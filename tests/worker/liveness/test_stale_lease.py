@@ -13,7 +13,7 @@ from actorjobs._model.claims import ClaimRequest, ClaimResult, release_claim
 from tests.conftest import MakeRuntime
 from tests.store.conformance.support import take, worker
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
-from tests.worker.recovery.test_lease_loss import ManualClock
+from tests.worker.liveness.test_lease_loss import ManualClock
 
 started: list[str] = []
 

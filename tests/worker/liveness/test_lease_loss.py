@@ -25,12 +25,12 @@ from actorjobs._model.run import RunState
 from actorjobs._store.engine.workers import Workers
 from actorjobs._store.reports import WorkerInfo
 from actorjobs._store.store import Store, open_store
+from actorjobs._worker.liveness import loop_monitor
+from actorjobs._worker.liveness.detector import FailureDetector
+from actorjobs._worker.liveness.heartbeat import Heartbeat, OpenStore
+from actorjobs._worker.liveness.lease import Lease
+from actorjobs._worker.liveness.lock_file import LockFile, boot_id, host_name, lock_directory, read_lock
 from actorjobs._worker.maintenance.rescue import Reconciler, rescue
-from actorjobs._worker.recovery import loop_monitor
-from actorjobs._worker.recovery.detector import FailureDetector
-from actorjobs._worker.recovery.heartbeat import Heartbeat, OpenStore
-from actorjobs._worker.recovery.lease import Lease
-from actorjobs._worker.recovery.lock_file import LockFile, boot_id, host_name, lock_directory, read_lock
 from tests.conftest import MakeRuntime
 from tests.store.conformance.support import claim_new_run
 from tests.support.services import core_on
@@ -147,7 +147,7 @@ async def test_unlocked_file_proves_death_but_a_missing_file_does_not() -> None:
 async def test_forked_process_does_not_keep_a_dead_worker_alive() -> None:
     script = """
 import os, time
-from actorjobs._worker.recovery.lock_file import LockFile
+from actorjobs._worker.liveness.lock_file import LockFile
 lock = LockFile("tests-owner-5")
 if os.fork() == 0:
     time.sleep(3600)
