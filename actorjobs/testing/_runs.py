@@ -507,7 +507,7 @@ class MemoryRuns:
             "replay_of": run_id,
             "replay_again": again,
             "replay_force": force,
-            "deduplication_key": derive_successor_key(replay_id, key, Renewal.AGAIN) if again else key,
+            "work_key": derive_successor_key(replay_id, key, Renewal.AGAIN) if again else key,
             "delay": delay,
             "meta": envelope.meta if reason is None else envelope.meta | {"replay_reason": reason},
         }
@@ -532,8 +532,8 @@ def _follow_key(earlier: MemoryRun, new: MemoryRun, *, is_expired: bool) -> None
     """Choose the `ctx.idempotency_key` of a run that takes over the idempotency key of an earlier run."""
     is_edited = earlier.run.payload != new.run.payload
     renewal = Renewal.EXPIRED if is_expired and (is_edited or earlier.run.state not in REOPENABLE) else None
-    key = derive_successor_key(earlier.run.id, earlier.envelope.deduplication_key, renewal)
+    key = derive_successor_key(earlier.run.id, earlier.envelope.work_key, renewal)
     if key is not None:
-        new.envelope = new.envelope.model_copy(update={"deduplication_key": key})
+        new.envelope = new.envelope.model_copy(update={"work_key": key})
     if renewal is None and is_edited:
         logger.warning(REUSED_KEY_WARNING, new.run.id, earlier.run.id)

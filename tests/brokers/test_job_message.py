@@ -85,7 +85,7 @@ def test_unset_fields_are_not_sent() -> None:
         {"batch": "b"},
         {"is_intermediate": True},
         {"replay_of": "b"},
-        {"deduplication_key": "key"},
+        {"work_key": "key"},
         {"dispatched_by": "ann"},
         {"unique": {"on_conflict": "raise"}},
         {"unique": {"on_conflict": "replace"}},

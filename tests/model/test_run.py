@@ -208,7 +208,7 @@ def test_body_digest_is_neither_serialized_nor_shown() -> None:
 def test_idempotency_keys_and_unique_rules_are_exclusive_keys() -> None:
     assert has_exclusive_key(make_envelope(idempotency_key="order-1"))
     assert has_exclusive_key(make_envelope(unique={}))
-    assert not has_exclusive_key(make_envelope(deduplication_key="inherited"))
+    assert not has_exclusive_key(make_envelope(work_key="inherited"))
 
 
 def test_existing_run_is_not_replaced_by_default() -> None:

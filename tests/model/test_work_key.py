@@ -17,8 +17,8 @@ def test_run_without_an_idempotency_key_uses_its_id() -> None:
 
 
 def test_inherited_key_is_used_unchanged() -> None:
-    assert run_key(deduplication_key="inherited") == "inherited"
-    assert run_key(deduplication_key="inherited", idempotency_key="order-1") == "inherited"
+    assert run_key(work_key="inherited") == "inherited"
+    assert run_key(work_key="inherited", idempotency_key="order-1") == "inherited"
 
 
 def test_run_key_is_a_hash_of_the_job_tenant_and_idempotency_key() -> None:

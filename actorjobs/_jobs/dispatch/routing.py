@@ -206,7 +206,7 @@ def with_keys(envelope: Envelope, run_key: str, shared_key: str) -> Envelope:
     """
     if may_replace(envelope):
         return envelope
-    keys = {"idempotency_key": run_key, "deduplication_key": envelope.deduplication_key or shared_key}
+    keys = {"idempotency_key": run_key, "work_key": envelope.work_key or shared_key}
     return envelope.model_copy(update={**keys, "on_failed_key": "return"})
 
 

@@ -60,7 +60,7 @@ Texts: TypeAlias = Sequence[tuple[str, str]]
 
 _RUN_COLUMNS = (
     *("payload", "constructor_args", "result", "checkpoint", "progress", "tags", "meta", "reason", "order_key"),
-    *("tenant", "partition_key", "idempotency_key", "deduplication_key", "uniqueness_config", "baggage", "tracestate"),
+    *("tenant", "partition_key", "idempotency_key", "work_key", "uniqueness_config", "baggage", "tracestate"),
     "first_payload",
 )
 SEARCHED_COLUMNS: Final[Mapping[Kind, tuple[Column[Any], Sequence[str]]]] = {
@@ -86,7 +86,7 @@ RUN_DETAIL_COLUMNS: Final[Mapping[Table, Sequence[str]]] = {
 """The columns that can hold personal data in the tables that belong to a run."""
 
 _KEY_COLUMNS = {
-    *("idempotency_key", "deduplication_key", "tags", "name", "key", "run_key"),
+    *("idempotency_key", "work_key", "tags", "name", "key", "run_key"),
     *("steps.name", "steps.source", "waits.source", "messages.name", "messages.key"),
 }
 

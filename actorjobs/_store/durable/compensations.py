@@ -47,7 +47,7 @@ class _Relative(RunStatus):
     replay_of: str | None
     replayed_as: str | None
     idempotency_key: str | None
-    deduplication_key: str | None
+    work_key: str | None
     inserted_at: datetime
     is_shared: bool | None
 
@@ -168,7 +168,7 @@ class _Family:
         self._journals: dict[str, _Journal] = {}
         for entry in read_sanitized(StepRow, steps, rows):
             run = journaled[entry.run_id]
-            digest = step_digest(run.deduplication_key or run.id, entry.name)
+            digest = step_digest(run.work_key or run.id, entry.name)
             self._journals.setdefault(run.id, {})[digest] = entry
 
     def is_callback(self, child: _Relative) -> bool:

@@ -630,7 +630,7 @@ def _start_generations(
             "continued_at": now,
             "failures": 0,
             # The steps of the new generation have the same names, but must get new idempotency keys.
-            "deduplication_key": f"{run.id}.{generation}",
+            "work_key": f"{run.id}.{generation}",
         }
         history.append(build_events([run], "continued", RunState.SCHEDULED, now, generation=str(generation)))
     update_runs(connection, values)

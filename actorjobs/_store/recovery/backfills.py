@@ -19,11 +19,11 @@ from actorjobs._store.sql.run_types import RunStatus
 class _Run(RunStatus):
     parent: str | None
     replayed_as: str | None
-    deduplication_key: str | None
+    work_key: str | None
 
     @property
     def is_repeat(self) -> bool:
-        return is_key_of_repeat(self.deduplication_key)
+        return is_key_of_repeat(self.work_key)
 
     @property
     def was_repeated(self) -> bool:

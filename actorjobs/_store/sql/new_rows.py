@@ -46,7 +46,7 @@ class NewRow(TypedDict):
     batch: str | None
     is_intermediate: bool | None
     replay_of: str | None
-    deduplication_key: str | None
+    work_key: str | None
     expires_in: float | None
     priority: int
     idempotency_key: str | None
@@ -144,7 +144,7 @@ def envelope_to_row(envelope: Envelope) -> NewRow:
     """
     row = cast("NewRow", to_stored_fields(envelope))
     row["tenant"] = envelope.tenant or ""
-    row["deduplication_key"] = derive_run_key(envelope)
+    row["work_key"] = derive_run_key(envelope)
     is_compared = envelope.idempotency_key is not None or "body_digest" in vars(envelope)
     row["fingerprint"] = fingerprint(envelope, row["payload"]) if is_compared else None
     row["uniqueness_config"] = None

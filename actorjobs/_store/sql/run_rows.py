@@ -181,7 +181,7 @@ _NOT_REPLAYED = {
     "batch",
     "is_intermediate",
     "idempotency_key",
-    "deduplication_key",
+    "work_key",
     "replay_of",
 }
 _REPLAYED = [name for name in Envelope.model_fields if name in runs.c and name not in _NOT_REPLAYED]
@@ -208,7 +208,7 @@ def row_to_envelope(row: RunRow) -> Envelope:
     values["retry"] = from_json(row.retry)
     values["timeout"] = row.timeout  # Only an override is replayed.
     values["expires_in"] = None  # Like a retry, a replay does not expire, even by `JobDefaults`.
-    return Envelope(**values, replay_of=run.id, deduplication_key=row.deduplication_key or run.id)
+    return Envelope(**values, replay_of=run.id, work_key=row.work_key or run.id)
 
 
 def parse_envelope(stored: object) -> Envelope:

@@ -178,7 +178,7 @@ class RunRow(LockedRun, KeyedRun):
     baggage: str | None
     parent: str | None
     input_from: str | None
-    deduplication_key: str | None
+    work_key: str | None
     fingerprint: str | None
     key_expires_at: datetime | None
     uniqueness_config: str | None

@@ -66,7 +66,7 @@ class _Children:
     """A run with a version that this code cannot read."""
 
     def add(self, row: RunRow) -> None:
-        child = _Child(row_to_run(row.to_values()), EffectKey.parse(row.idempotency_key), row.deduplication_key)
+        child = _Child(row_to_run(row.to_values()), EffectKey.parse(row.idempotency_key), row.work_key)
         for content in filter(None, (child.key.digest, self._normalize(child.run))):
             self.by_content.setdefault((content, child.key.position), child)
         if self.job is not None and child.run.version > self.job.version:
@@ -112,10 +112,10 @@ class StepKeys:
             if child := children.find(envelope, key):
                 # The key keeps its owner, so a replay dispatches again, with the same `ctx.idempotency_key`.
                 run_key = str(child.key._replace(owner=key.owner))
-                keys = {"idempotency_key": run_key, "deduplication_key": child.shared_key}
+                keys = {"idempotency_key": run_key, "work_key": child.shared_key}
                 new[index] = NewRun(
                     envelope.model_copy(update=keys),
-                    {**row, "idempotency_key": run_key, "deduplication_key": child.shared_key},
+                    {**row, "idempotency_key": run_key, "work_key": child.shared_key},
                 )
             elif children.newer is not None:
                 errors[envelope.id] = incomparable_error(envelope, children.newer.id, children.newer.version)

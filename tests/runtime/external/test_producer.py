@@ -134,7 +134,7 @@ async def test_options_match_those_of_a_direct_dispatch(broker: Broker, producer
             direct = await job.dispatch("a")
         actual = await worker.store.runs.envelope(published.id)
         expected = await worker.store.runs.envelope(direct.id)
-    differing = {"id", "replay_of", "tenant", "deduplication_key", "traceparent"}
+    differing = {"id", "replay_of", "tenant", "work_key", "traceparent"}
     assert actual.model_dump(exclude=differing) == expected.model_dump(exclude=differing)
     assert (run.tenant, run.priority, run.max_attempts, run.idempotency_key) == ("acme", 0, 7, "key")
     assert run.available_at == datetime(2100, 1, 1, microsecond=5, tzinfo=UTC)

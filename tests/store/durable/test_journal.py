@@ -125,7 +125,7 @@ async def test_new_generation_keeps_only_pending_messages_and_message_keys(store
     row = await read_row(store, claim.run_id)
     assert (row.payload, row.version, row.first_payload, row.first_version) == ('{"n":2}', 3, '{"n":1}', 1)
     assert (row.generation, row.continued_at, row.failures) == (2, clock.now(), 0)
-    assert row.deduplication_key == f"{claim.run_id}.2"
+    assert row.work_key == f"{claim.run_id}.2"
     assert await read_last_event(store, claim.run_id) == ("continued", RunState.SCHEDULED, {"generation": "2"})
     assert (await read_states(store, claim.run_id), await fetch(store, waits.select())) == ({}, [])
     await send(store, claim.run_id, key="a")

@@ -120,22 +120,22 @@ async def test_holder_that_cannot_be_decrypted_is_no_conflict(stores: Stores, st
     assert not isinstance(error, IdempotencyConflict)
 
 
-async def test_only_a_replay_repeats_a_compensated_run_and_it_gets_a_new_deduplication_key(store: Store) -> None:
+async def test_only_a_replay_repeats_a_compensated_run_and_it_gets_a_new_work_key(store: Store) -> None:
     failed = await fail_with_compensation(store, idempotency_key="k")
     [error] = await store.dispatches.insert([envelope(idempotency_key="k", on_failed_key="new")])
     assert isinstance(error, ReplayRefused)
     [replay] = await insert_runs(store, await store.runs.envelope(failed.run_id))
-    assert (await read_row(store, replay)).deduplication_key not in (None, failed.deduplication_key)
+    assert (await read_row(store, replay)).work_key not in (None, failed.work_key)
 
 
 async def test_replay_of_a_compensated_run_renews_the_key_of_the_duplicate_that_it_replaces(store: Store) -> None:
     failed = await fail_with_compensation(store)
     rule = Unique(while_="queued", on_conflict="replace")
     [duplicate] = await insert_runs(store, unique(rule))
-    key = (await read_row(store, duplicate)).deduplication_key
+    key = (await read_row(store, duplicate)).work_key
     results = await store.dispatches.insert([unique(rule, replay_of=failed.run_id)])
     assert results == [Accepted(run_id=duplicate, existing=True, replaced=True)]
-    assert (await read_row(store, duplicate)).deduplication_key not in (None, key, failed.deduplication_key)
+    assert (await read_row(store, duplicate)).work_key not in (None, key, failed.work_key)
 
 
 async def test_run_with_an_unfinished_compensation_cannot_be_replayed(store: Store) -> None:

@@ -96,7 +96,7 @@ async def test_replacement_keeps_the_batch_and_key_but_clears_progress(store: St
     assert (event, detail["by"]) == ("replaced", "ann")
 
 
-async def test_deduplication_key_changes_only_with_the_arguments(store: Store) -> None:
+async def test_work_key_changes_only_with_the_arguments(store: Store) -> None:
     [first] = await insert_runs(store, unique(REPLACE))
     changes = [{"payload": CHANGED}, {"constructor_args": {"locale": "de"}}]
     fields: dict[str, object] = {}
@@ -105,7 +105,7 @@ async def test_deduplication_key_changes_only_with_the_arguments(store: Store) -
         changed = unique(REPLACE, **fields)
         for dispatch in (changed, unique(REPLACE, **fields)):
             await dispatch_duplicate(store, dispatch)
-            assert (await read_row(store, first)).deduplication_key == changed.id
+            assert (await read_row(store, first)).work_key == changed.id
 
 
 async def test_errors_and_logs_are_withheld_only_if_the_payload_changes(store: Store) -> None:

@@ -32,7 +32,7 @@ OTHER = {"n": 2}
 
 async def read_key(store: Store, run_id: str) -> str:
     """Return a run's `ctx.idempotency_key`."""
-    return (await read_row(store, run_id)).deduplication_key or run_id
+    return (await read_row(store, run_id)).work_key or run_id
 
 
 async def try_replay(store: Store, run_id: str, **changes: Any) -> Accepted | Exception:

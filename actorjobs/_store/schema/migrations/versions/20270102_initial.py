@@ -300,7 +300,7 @@ def _define_tables(types: _Types) -> dict[str, list[sa.Column[Any]]]:
             sa.Column("replay_of", types.uuid),
             sa.Column("replayed_as", types.uuid),
             sa.Column("input_from", types.uuid),
-            sa.Column("deduplication_key", types.string(255)),
+            sa.Column("work_key", types.string(255)),
             sa.Column("idempotency_key", types.string(255)),
             sa.Column("fingerprint", types.string(200)),
             sa.Column("key_expires_at", types.timestamp),
