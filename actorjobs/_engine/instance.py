@@ -156,8 +156,6 @@ class LocalInstance:
         self._task.cancel()
 
     async def _live(self) -> Failure | None:
-        if self._is_stopping:
-            return None
         failure = await self._call_with_hooks(self._start)
         self._started.set_result(failure)
         if failure is not None:
@@ -173,6 +171,8 @@ class LocalInstance:
         return failure
 
     async def _start(self) -> None:
+        if self._is_stopping:  # `stop` came before there was a hook to interrupt.
+            raise asyncio.CancelledError
         # A thread cannot be interrupted, so let a plain `on_start` return, and then call `on_stop`.
         self._is_interruptible = not _is_plain(self.actor.on_start)
         try:
