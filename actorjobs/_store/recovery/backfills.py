@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 
 from sqlalchemy import Connection
@@ -34,24 +34,21 @@ def find_backfill_skips(
     context: StoreContext, connection: Connection, run_ids: Collection[str], selection: Selection
 ) -> dict[str, str]:
     """Return the reason to skip each of these succeeded runs, if there is one, by run ID."""
-    family: dict[str, _Run] = {}
-    pending = run_ids
-    while level := context.fetch_by_id(connection, _Run, pending):
-        family |= level
-        pending = {run.parent for run in level.values() if run.parent} - family.keys()
-    selects_replays = isinstance(selection, RunFilter) and bool(selection.is_replay)
-    parent_ids = {run.parent for run in family.values() if run.parent}
+    family = _fetch_with_ancestors(context, connection, run_ids)
+    parent_ids = _list_parents(family.values())
     selected_ids = filter_selected(context, connection, selection, parent_ids)
-    # The replay of an ancestor may not have succeeded yet.
-    in_any_state = replace(selection, state=None) if isinstance(selection, RunFilter) else selection
+    selects_replays = False
+    in_any_state = selection
+    if isinstance(selection, RunFilter):
+        selects_replays = bool(selection.is_replay)
+        in_any_state = replace(selection, state=None)  # The replay of an ancestor may not have succeeded yet.
     matching_ids = filter_selected(context, connection, in_any_state, parent_ids)
 
     skips: dict[str, str] = {}
     for run_id in family.keys() & run_ids:
         run, *ancestors = follow_links(family, family[run_id], lambda run: run.parent).values()
-        repeated = next((other for other in ancestors if other.id in selected_ids or other.was_repeated), None)
-        matching = [run, *(other for other in ancestors if other.id in matching_ids)]
-        if not selects_replays and any(other.is_repeat for other in matching):
+        repeated = _find_repeated(ancestors, selected_ids)
+        if not selects_replays and _results_from_repeat(run, ancestors, matching_ids):
             skips[run_id] = (
                 "It was skipped, because it results from an earlier replay with again=True. "
                 "To repeat the replays too, pass replayed=True, or --replayed."
@@ -61,3 +58,30 @@ def find_backfill_skips(
                 f"It was skipped, because the replay of its ancestor, run {repeated.id}, dispatches it again."
             )
     return skips
+
+
+def _fetch_with_ancestors(context: StoreContext, connection: Connection, run_ids: Collection[str]) -> dict[str, _Run]:
+    family: dict[str, _Run] = {}
+    while level := context.fetch_by_id(connection, _Run, run_ids):
+        family |= level
+        run_ids = _list_parents(level.values()) - family.keys()
+    return family
+
+
+def _list_parents(children: Iterable[_Run]) -> set[str]:
+    return {run.parent for run in children if run.parent}
+
+
+def _find_repeated(ancestors: Iterable[_Run], selected_ids: Collection[str]) -> _Run | None:
+    """Return the nearest ancestor that this backfill repeats, or that has been repeated before."""
+    for ancestor in ancestors:
+        if ancestor.id in selected_ids or ancestor.was_repeated:
+            return ancestor
+    return None
+
+
+def _results_from_repeat(run: _Run, ancestors: Iterable[_Run], matching_ids: Collection[str]) -> bool:
+    for ancestor in ancestors:
+        if ancestor.is_repeat and ancestor.id in matching_ids:
+            return True
+    return run.is_repeat

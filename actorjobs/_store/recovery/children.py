@@ -40,19 +40,26 @@ def find_included_children(
         children = _find_failed_causes(context, connection, run_ids)
         if selection is not None:
             children += _find_canceled_children(context, connection, run_ids, selection)
-        level = {run.id: run.parent or "" for run in children if run.id not in parents}
+        level: dict[str, str] = {}
+        for child in children:
+            if child.parent is not None and child.id not in parents:
+                level[child.id] = child.parent
         positions = Position.read_all(fetch_among(connection, POSITIONS, runs.c.id, level))
         positions.sort(key=lambda position: position.sort_key, reverse=True)
-        parents |= {position.id: level[position.id] for position in positions}
+        for position in positions:
+            parents[position.id] = level[position.id]
         run_ids = level.keys()
     return parents
 
 
 def _find_failed_causes(context: StoreContext, connection: Connection, parent_ids: Collection[str]) -> list[Child]:
     """Return the dead letters that ended these runs, and that the runs still need."""
-    causes = [run for run in find_causes(context, connection, parent_ids) if run.is_dead_letter and not run.replayed_as]
+    causes: list[Child] = []
+    for run in find_causes(context, connection, parent_ids):
+        if run.is_dead_letter and not run.replayed_as:
+            causes.append(run)
     # A retry of these parents only completes their cancellation.
-    canceling = set(fetch_ids(connection, _CANCELING, runs.c.id, (run.parent or "" for run in causes)))
+    canceling = set(fetch_ids(connection, _CANCELING, runs.c.id, {run.parent for run in causes if run.parent}))
     withdrawn = filter_cancelable(context, connection, (run.id for run in causes if run.parent in canceling))
     return [run for run in causes if run.id not in withdrawn]
 
@@ -63,6 +70,5 @@ def _find_canceled_children(
     """Return the selected, canceled children that canceled durable runs have not given up on."""
     canceled_ids = fetch_ids(connection, _CANCELED_PARENTS, runs.c.id, parent_ids)
     rows = fetch_among(connection, _CANCELED_CHILDREN, runs.c.parent, canceled_ids)
-    children = [child for child in Child.read_all(rows) if not child.is_abandoned]
-    selected = filter_selected(context, connection, selection, (child.id for child in children))
-    return [child for child in children if child.id in selected]
+    wanted = {child.id: child for child in Child.read_all(rows) if not child.is_abandoned}
+    return [wanted[child_id] for child_id in filter_selected(context, connection, selection, wanted)]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from sqlalchemy import Connection
@@ -47,14 +47,27 @@ def take_over(context: StoreContext, connection: Connection, successors: Sequenc
     # were canceled with the old run, such as later chain links, and a dependent that has its
     # own successor must stay canceled.
     pairs = list(failed.values())
-    ordered = [(old, new_id) for old, new_id in pairs if inserted[new_id].replay_of or old.is_order_holder]
-    if ordered:
-        pass_positions(connection, ordered, context.now(connection))
-        OrderKeys(context).assign_pinned(connection, [new_id for _, new_id in ordered])
+    _pass_positions(context, connection, pairs, inserted)
     moved = {old.id: new_id for old, new_id in pairs}
     replace_values(connection, messages.c.recipient_id, moved, state=MessageState.PENDING.value)
     transfer_batches(context, connection, moved)
     transfer_relations(context, connection, pairs)
+
+
+def _pass_positions(
+    context: StoreContext,
+    connection: Connection,
+    successors: Sequence[tuple[LinkedRun, str]],
+    inserted: Mapping[str, LinkedRun],
+) -> None:
+    """Give each replay, and the successor of each run that holds its `Ordered` key, the old run's position."""
+    ordered: list[tuple[LinkedRun, str]] = []
+    for old, new_id in successors:
+        if inserted[new_id].replay_of or old.is_order_holder:
+            ordered.append((old, new_id))
+    if ordered:
+        pass_positions(connection, ordered, context.now(connection))
+        OrderKeys(context).assign_pinned(connection, [new_id for _, new_id in ordered])
 
 
 def transfer_relations(

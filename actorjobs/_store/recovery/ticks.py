@@ -52,7 +52,10 @@ class _Schedule(TypedRow):
     def may_have_created(self, run: RunRow) -> bool:
         """Return `False` for another tenant's run, because any dispatch can set `meta`."""
         envelope: dict[str, Any] = read_json(self.envelope, dict) or {}
-        return "tenant" not in envelope or (envelope["tenant"] or "") == run.tenant
+        if "tenant" not in envelope:
+            return True
+        tenant: str = envelope["tenant"] or ""
+        return tenant == run.tenant
 
 
 @dataclass(frozen=True)
@@ -62,8 +65,10 @@ class _LastRun(RunId):
 
 def get_schedule_name(meta: Mapping[str, Any], parent: str | None) -> str | None:
     """Return the schedule that a run's `meta` names, unless the run has a parent, which may have passed it on."""
+    if parent is not None or "tick" not in meta:
+        return None
     name = meta.get("schedule")
-    return name if isinstance(name, str) and "tick" in meta and parent is None else None
+    return name if isinstance(name, str) else None
 
 
 def _find_schedule_name(run: RunRow) -> str | None:
