@@ -1,63 +1,49 @@
-"""Read the source code of handlers and their helpers, for static analysis."""
+"""Read the source code of handlers and their helpers."""
 
 from __future__ import annotations
 
 import ast
 import builtins
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from types import FunctionType, ModuleType
-from typing import Any, TypeAlias
+from typing import Any
 
 from actorjobs._jobs.definition import Definition
-
-FunctionNode: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 class Source:
     """The syntax tree of a function, and the names that it can see.
 
     Attributes:
-        tree: The function's definition, with the line numbers of its file.
-        path: The path of the file.
-        owner: The job class if the function is one of its methods, or `None`.
+        nodes: All nodes in the function's body.
     """
 
     def __init__(self, function: FunctionType, owner: type | None, cache: dict[object, Source | None]) -> None:
-        self._lines, self._first_line = inspect.getsourcelines(function)
-        # Unlike `textwrap.dedent`, an enclosing block also works if a string has unindented lines.
-        is_indented = self._lines[0][0].isspace()
-        module = ast.parse("if True:\n" * is_indented + "".join(self._lines))
-        ast.increment_lineno(module, self._first_line - 1 - is_indented)
-        self.tree: FunctionNode = next(node for node in ast.walk(module) if isinstance(node, FunctionNode))
-        self.path = function.__code__.co_filename
-        self.owner = owner
+        """Parse a function. `owner` is the job class if the function is one of its methods."""
+        tree = _parse(function)
+        self.nodes = [node for statement in tree.body for node in ast.walk(statement)]
+        self._owner = owner
         self._package = _top_level_package(function)
         self._cache = cache
-        self._local_names = {name for node in ast.walk(self.tree) for name in bound_names(node)}
+        self._local_names = {name for node in ast.walk(tree) for name in _bound_names(node)}
         self._names: dict[str, Any] = {**vars(builtins), **function.__globals__}
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             try:
                 self._names[name] = cell.cell_contents
             except ValueError:  # The enclosing function has not assigned the variable.
                 self._local_names.add(name)
-        if self.tree.name not in {name for node in walk_body(self.tree) for name in bound_names(node)}:
-            self._local_names.discard(self.tree.name)
+        if tree.name not in {name for node in self.nodes for name in _bound_names(node)}:
+            self._local_names.discard(tree.name)
 
-    def text(self, node: ast.expr) -> str:
-        """Return the lines that an expression spans, including their comments."""
-        return "".join(
-            self._lines[node.lineno - self._first_line : (node.end_lineno or node.lineno) - self._first_line + 1]
-        )
-
-    def resolve(self, node: ast.expr) -> Any:
+    def _resolve(self, node: ast.expr) -> Any:
         """Return the value of a dotted name without running any code, or `None`."""
         match node:
             case ast.Name(id=name) if name not in self._local_names:
                 return self._names.get(name)
             case ast.Attribute(value=parent, attr=name):
-                holder = self.owner if self.is_self(parent) else self.resolve(parent)
+                holder = self._owner if self._is_self(parent) else self._resolve(parent)
                 is_namespace = issubclass(type(holder), ModuleType | type)
                 return inspect.getattr_static(holder, name, None) if is_namespace else None
             case _:
@@ -72,7 +58,7 @@ class Source:
         Raises:
             LookupError: The expression contains a call or a local name.
         """
-        if inspect.isfunction(resolved := self.resolve(node)):
+        if inspect.isfunction(resolved := self._resolve(node)):
             return resolved
         if isinstance(node, ast.Lambda):
             return lambda: None  # A lambda has no return annotation.
@@ -82,18 +68,18 @@ class Source:
                 raise LookupError
         return eval(ast.unparse(node), self._names)
 
-    def is_self(self, node: ast.expr) -> bool:
+    def _is_self(self, node: ast.expr) -> bool:
         """Return `True` if the expression is the instance of the job class."""
-        return self.owner is not None and isinstance(node, ast.Name) and node.id == "self"
+        return self._owner is not None and isinstance(node, ast.Name) and node.id == "self"
 
     def find_helper(self, node: ast.expr) -> Source | None:
         """Return the source of the function that a name refers to, if it is in this package."""
-        function = self.resolve(node)
+        function = self._resolve(node)
         # `isinstance` would evaluate lazy objects such as Django's settings.
         if type(function) is not FunctionType or _top_level_package(function) != self._package:
             return None
-        is_method = isinstance(node, ast.Attribute) and self.is_self(node.value)
-        return _read(function, self.owner if is_method else None, self._cache)
+        is_method = isinstance(node, ast.Attribute) and self._is_self(node.value)
+        return _read(function, self._owner if is_method else None, self._cache)
 
 
 def read_handler(definition: Definition) -> Source | None:
@@ -111,16 +97,19 @@ def _read(function: Callable[..., Any], owner: type | None, cache: dict[object, 
     return cache[function]
 
 
+def _parse(function: FunctionType) -> ast.FunctionDef | ast.AsyncFunctionDef:
+    text = inspect.getsource(function)
+    if text[0].isspace():
+        # Unlike `textwrap.dedent`, an enclosing block also works if a string has unindented lines.
+        text = f"if True:\n{text}"
+    return next(node for node in ast.walk(ast.parse(text)) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
+
+
 def _top_level_package(function: Callable[..., Any]) -> str:
     return (function.__module__ or "").partition(".")[0]
 
 
-def walk_body(function: FunctionNode) -> Iterator[ast.AST]:
-    """Yield all nodes in the body of a function."""
-    return (node for statement in function.body for node in ast.walk(statement))
-
-
-def bound_names(node: ast.AST) -> tuple[str, ...]:
+def _bound_names(node: ast.AST) -> tuple[str, ...]:
     """Return the names that a node itself defines or assigns."""
     match node:
         case ast.Name(id=name, ctx=ast.Store()) | ast.arg(arg=name):

@@ -1,4 +1,4 @@
-"""Static analysis of the types of a handler's steps and messages."""
+"""Infer the types of a handler's steps and messages, for `check --against-pending`."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from fnmatch import fnmatchcase
 from glob import escape
 from typing import Any, TypeAlias
 
+from actorjobs._admin.diagnostics.handler_source import Source, read_handler
 from actorjobs._codec import TypeCodec, encode
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.durable.analysis.source import Source, read_handler, walk_body
 from actorjobs._jobs.durable.values import message_codec, return_codec, type_codec
 from actorjobs._model.durable import StepKind, StepRecord, StepState
 from actorjobs.errors import ResultInvalid
@@ -70,7 +70,7 @@ class StepTypes:
         if source is None or source in self._seen:
             return
         self._seen.add(source)
-        for node in walk_body(source.tree):
+        for node in source.nodes:
             match node:
                 case ast.Call(func=ast.Attribute(attr=method), args=[name, *arguments]):
                     arguments += [keyword.value for keyword in node.keywords if keyword.arg == "kind"]

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
+from actorjobs._admin.diagnostics.step_types import StepTypes, has_user_value
 from actorjobs._jobs.declare.discovery import get_definition
-from actorjobs._jobs.durable.analysis.types import StepTypes, has_user_value
 from actorjobs._model.durable import StepKind, StepRecord, StepState
 
 

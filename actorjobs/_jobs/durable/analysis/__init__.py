@@ -1,1 +1,0 @@
-"""Static analysis of durable handlers, for `actorjobs check` and a worker's startup."""
