@@ -51,8 +51,12 @@ class LimitAwareStrategy:
         return not request.partitioned
 
     def may_wait(self, claim: Claim) -> bool:
-        """Return `False` under a rate limit, which counts a start at the time of the claim."""
-        return not self._partitions.limits_rate(claim.partition_key)
+        """Return `False` after a pause, and under a rate limit, which counts a start at its claim."""
+        partitions = self._partitions
+        return not any(
+            partitions.restricts_starts(partitions.add_operator_keys(run.partition_key, run.job, run.queue, run.tenant))
+            for run in (claim, *claim.followers)
+        )
 
     def settled(self, claim: Claim) -> None:
         """Wake the pools whose runs may have been waiting for this claim's limits."""
