@@ -37,7 +37,7 @@ class BaseDispatcher(DispatchMixin):
 
     def __init__(self, jobs: Iterable[Any] = ()) -> None:
         self._definitions = {definition.name: definition for definition in map(get_definition, jobs)}
-        self._runs = MemoryRuns(self._submit)
+        self._runs = MemoryRuns()
         self._override: AbstractContextManager[None] | None = None
 
     def __enter__(self) -> Self:

@@ -1,23 +1,20 @@
 """The in-memory runs of the test doubles.
 
 They behave like stored runs, or raise `NeedsHarness`. `tests/testing/test_contract.py`
-compares the two.
+compares the two. A double never repeats a run, so only the store implements recovery.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import ExitStack
 from contextvars import ContextVar
 from dataclasses import fields, replace
 from datetime import UTC, datetime
-from itertools import count
 from operator import attrgetter
 from typing import Any
 
 from actorjobs._admin.audit import describe_override
-from actorjobs._admin.cancellations import describe_shared, describe_successors
 from actorjobs._codec import decode, encode
 from actorjobs._jobs.dispatch.chain import find_foreign_links
 from actorjobs._jobs.dispatch.request import run_failed_error
@@ -25,8 +22,6 @@ from actorjobs._jobs.options.unique import Unique
 from actorjobs._jobs.versions.links import merge_result
 from actorjobs._model.durable import check_run_id
 from actorjobs._model.lifecycle import CANCELABLE, REOPENABLE, TERMINAL, is_result_rejected
-from actorjobs._model.obsolescence import Obsolescence, Reason
-from actorjobs._model.recovery import Recovery, advise_obsolete, check_replay
 from actorjobs._model.run import (
     BLOCKED_UNTIL,
     Accepted,
@@ -37,19 +32,10 @@ from actorjobs._model.run import (
     Run,
     RunState,
     describe_state,
-    new_id,
     progress_report,
 )
 from actorjobs._model.streams import StreamEntry, parse_after, without_retracted
 from actorjobs._model.unset_fields import carry_unset
-from actorjobs._model.work_key import (
-    REUSED_KEY_WARNING,
-    UNEXPIRED_KEY_NOTE,
-    Renewal,
-    derive_run_key,
-    derive_successor_key,
-)
-from actorjobs._store.recovery.replays import ReplayRefused
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, envelope_to_row
 from actorjobs.errors import (
     DuplicateRun,
@@ -59,16 +45,12 @@ from actorjobs.errors import (
     RunNotFound,
 )
 
-logger = logging.getLogger("actorjobs.store")
-
 _SHARED_FIELDS = [field.name for field in fields(Run) if field.name in {*Envelope.model_fields, "trace_id"}]
 _FINISH_FIELDS = {
     RunState.SUCCEEDED: "completed_at",
     RunState.DEAD_LETTERED: "failed_at",
     RunState.CANCELED: "canceled_at",
 }
-
-_positions = count()
 
 performed_run: ContextVar[MemoryRun | None] = ContextVar("actorjobs_performed_run", default=None)
 """The run whose handler is being performed inline."""
@@ -91,12 +73,6 @@ class MemoryRun:
         self.envelope = envelope
         self.fingerprint: str | None = row["fingerprint"]
         self.key_expires_at: datetime | None = row["key_expires_at"]
-        self.latest_key: str | None = row["latest_key"]
-        self.position = next(_positions)
-        """The position of the payload among those with the same `latest_key`."""
-        self.is_overtaken = False
-        self.key_taken_by: str | None = None
-        self.is_shared = False
         if envelope.after:
             state = RunState.SCHEDULED
             available_at = BLOCKED_UNTIL
@@ -123,13 +99,6 @@ class MemoryRun:
         self.stream: list[StreamEntry] = []
         self.history: list[HistoryEntry] = []
         self.record("accepted", self.run.state)
-
-    @property
-    def is_cancelable(self) -> bool:
-        return self.run.state in CANCELABLE and self.run.replayed_as is None
-
-    def has_overdue_key(self, now: datetime) -> bool:
-        return self.key_expires_at is not None and self.key_expires_at <= now
 
     def update(self, **changes: Any) -> None:
         self.run = replace(self.run, **changes)
@@ -177,14 +146,9 @@ class MemoryRun:
 class MemoryRuns:
     """The rules for accepting runs, and the methods that a `RunHandle` calls."""
 
-    def __init__(self, dispatch: Callable[[Envelope], Awaitable[Accepted]]) -> None:
-        self._dispatch = dispatch
+    def __init__(self) -> None:
         self._runs: dict[str, MemoryRun] = {}
         self._blocked: dict[str, MemoryRun] = {}
-        self._predecessors: dict[str, MemoryRun] = {}
-        """The run that each successor supersedes, by the successor's ID."""
-        self._canceled_with: dict[str, MemoryRun] = {}
-        """The dependency that each dependent was canceled with, by the dependent's ID."""
 
     def __getitem__(self, run_id: str) -> MemoryRun:
         run_id = check_run_id(run_id)
@@ -204,108 +168,60 @@ class MemoryRuns:
         """Resolve each envelope to a new or an existing run, atomically."""
         results: list[Accepted] = []
         resolved: dict[str, str] = {}
-        held = self._find_held(envelopes)
         with ExitStack() as undo:
             for envelope in envelopes:
                 # An earlier link of a chain may have resolved to an existing run.
                 after = tuple(link.model_copy(update={"id": resolved.get(link.id, link.id)}) for link in envelope.after)
                 new = MemoryRun(envelope.model_copy(update={"after": after}))
-                accepted = self._add(new, is_held=envelope.id in held)
+                accepted = self._add(new)
                 if not accepted.existing:
                     undo.callback(self.discard, envelope.id)
                 resolved[envelope.id] = accepted.run_id
                 results.append(accepted)
-            for _, error in find_foreign_links(envelopes, results, self._predecessors, self._read_key):
+            for _, error in find_foreign_links(envelopes, results, (), self._read_key):
                 raise error
-            for run_id, dependency in self._canceled_with.items():
-                if dependency.run.replayed_as and not self[run_id].run.replayed_as:
-                    raise NeedsHarness("repeating a run whose dependents were canceled with it")
             undo.pop_all()
         return results
-
-    def _find_held(self, envelopes: Sequence[Envelope]) -> set[str]:
-        """Return the IDs of the envelopes whose keys cannot expire yet. The links of a chain expire together."""
-        heads: dict[str, str] = {}
-        held_heads: set[str] = set()
-        for envelope in envelopes:
-            previous_id = envelope.after[-1].id if envelope.after else envelope.id
-            heads[envelope.id] = heads.get(previous_id, envelope.id)
-            first = self._find_latest(envelope, "idempotency_key")
-            run = first and self._follow(first.run.id).run
-            if run and run.state not in TERMINAL and not run.is_blocked:
-                held_heads.add(heads[envelope.id])
-        return {run_id for run_id, head in heads.items() if head in held_heads}
 
     def _read_key(self, run_id: str) -> str | None:
         return self[run_id].run.idempotency_key
 
-    def _add(self, new: MemoryRun, *, is_held: bool) -> Accepted:
+    def _add(self, new: MemoryRun) -> Accepted:
         envelope = new.envelope
         if envelope.batch is not None:
             raise NeedsHarness("batches")
+        if envelope.replay_of is not None:
+            raise NeedsHarness("replays")
         if any(after.id not in self._runs for after in envelope.after):
             raise NeedsHarness("after= with a run that was not dispatched through it")
         if envelope.id in self._runs:
             return Accepted(run_id=envelope.id, existing=True)
-        first = self._find_latest(envelope, "idempotency_key")
-        is_expired = first is not None and first.has_overdue_key(new.run.inserted_at) and not is_held
-        holder = None if first is None or is_expired else self._find_key_holder(first, new)
-        if holder and not _frees_key(holder, envelope):
-            return Accepted(run_id=holder.run.id, existing=True)
-        earlier = first and self._follow(first.run.id)
-        duplicate = self._find_duplicate(new)
-        predecessor = holder or self._runs.get(envelope.replay_of or "")
-        repeated = earlier or predecessor
-        if duplicate is None and repeated and repeated.has_journal and repeated.run.state is not RunState.SUCCEEDED:
-            raise NeedsHarness("repeating a durable run")
-        if is_expired and earlier and earlier.run.state in REOPENABLE:
-            earlier.key_taken_by = (duplicate or new).run.id
-        if duplicate is not None:
-            duplicate.is_shared |= duplicate.run.state not in TERMINAL and duplicate.run.parent != envelope.parent
-            return Accepted(run_id=duplicate.run.id, existing=True)
-        if earlier is not None:
-            _follow_key(earlier, new, is_expired=is_expired)
-        if predecessor is not None:
-            self._inherit(predecessor, new)
-            predecessor.update(replayed_as=envelope.id)
-            self._predecessors[envelope.id] = predecessor
-        if first is not None:
-            first.update(idempotency_key=None)
-            first.record("key_released", first.run.state, to=envelope.id)
+        if existing := self._find_key_holder(new) or self._find_duplicate(new):
+            return Accepted(run_id=existing.run.id, existing=True)
         self._runs[envelope.id] = new
         if envelope.after:
             self._blocked[envelope.id] = new
         return Accepted(run_id=envelope.id, existing=False)
 
-    def _inherit(self, predecessor: MemoryRun, new: MemoryRun) -> None:
-        """Give a successor the facts that decide whether it is obsolete if it fails."""
-        run = predecessor.run
-        has_failed = run.state in REOPENABLE
-        if has_failed and run.available_at < BLOCKED_UNTIL:
-            new.position = predecessor.position
-        if new.run.replay_of is None:
-            return
-        new.latest_key = predecessor.latest_key
-        if has_failed:
-            new.is_overtaken = predecessor.is_overtaken or self._find_newer_payload(predecessor) is not None
-            new.key_taken_by = predecessor.key_taken_by
-            new.is_shared = predecessor.is_shared
-
-    def _find_latest(self, new: Envelope | Run, key: str) -> MemoryRun | None:
+    def _find_latest(self, new: Run, key: str) -> MemoryRun | None:
         """Return the latest run of the same job and tenant that has the same `key` field."""
         identify = attrgetter("tenant", "job", key)
         candidates = () if getattr(new, key) is None else reversed(self._runs.values())
         return next((other for other in candidates if identify(other.run) == identify(new)), None)
 
-    def _find_key_holder(self, first: MemoryRun, new: MemoryRun) -> MemoryRun:
-        """Return the run that now does the work of `first`, whose key has not expired."""
-        holder = self._follow(first.run.id)
-        if first.fingerprint != new.fingerprint and not _frees_key(holder, new.envelope):
-            note = f" {UNEXPIRED_KEY_NOTE}" if first.has_overdue_key(new.run.inserted_at) else ""
+    def _find_key_holder(self, new: MemoryRun) -> MemoryRun | None:
+        holder = self._find_latest(new.run, "idempotency_key")
+        if holder is None:
+            return None
+        is_expired = holder.key_expires_at is not None and holder.key_expires_at <= new.run.inserted_at
+        on_failed_key = new.envelope.on_failed_key or ("return" if holder.has_journal else "new")
+        if is_expired or (holder.run.state in REOPENABLE and on_failed_key == "new"):
+            raise NeedsHarness("reusing the idempotency key of a failed run, or an expired key")
+        if holder.fingerprint != new.fingerprint:
             raise IdempotencyConflict(
-                f"The idempotency key is already used by run {first.run.id} of {new.run.job}, which has a different "
-                f"payload. Use a new key for new work.{note}",
-                run_id=first.run.id,
+                f"The idempotency key is already used by run {holder.run.id} of {new.run.job}, which has a different "
+                "payload. Use a new key for new work.",
+                run_id=holder.run.id,
             )
         return holder
 
@@ -335,24 +251,9 @@ class MemoryRuns:
         """Undo a dispatch."""
         del self._runs[run_id]
         self._blocked.pop(run_id, None)
-        self._canceled_with.pop(run_id, None)
-        predecessor = self._predecessors.pop(run_id, None)
-        if predecessor is not None and predecessor.run.replayed_as == run_id:
-            predecessor.update(replayed_as=None)
-        for other in self._runs.values():
-            if other.key_taken_by == run_id:
-                other.key_taken_by = None
-            if other.history[-1].detail.get("to") == run_id:
-                other.history.pop()
-                other.update(idempotency_key=other.envelope.idempotency_key)
-
-    def _follow(self, run_id: str) -> MemoryRun:
-        """Return a run, or the run that has superseded it after a failure."""
-        run = self[run_id].run
-        return self._follow(run.replayed_as) if run.state in REOPENABLE and run.replayed_as else self[run_id]
 
     def _dependencies(self, dependent: MemoryRun) -> list[Run]:
-        return [self._follow(after.id).run for after in dependent.envelope.after]
+        return [self[after.id].run for after in dependent.envelope.after]
 
     def unblock(self) -> list[MemoryRun]:
         """Cancel the dependents of canceled runs, and return the runs that can now proceed."""
@@ -363,7 +264,6 @@ class MemoryRuns:
                 continue
             if canceled := next((run.id for run in dependencies if run.state is RunState.CANCELED), None):
                 dependent.enter(RunState.CANCELED, "canceled", reason=f"it waited for {canceled}, which was canceled")
-                self._canceled_with[dependent.run.id] = self[canceled]
             elif all(run.state is RunState.SUCCEEDED for run in dependencies):
                 dependent.unblock(dependencies)
                 unblocked.append(dependent)
@@ -377,18 +277,18 @@ class MemoryRuns:
         for after in due.envelope.after:
             if after.input_fields is None:
                 continue
-            source = self._follow(after.id).run
+            source = self[after.id].run
             if is_result_rejected(source.state, source.reason):
                 return "continuing a chain after an invalid result"
         return None
 
     async def find_finished(self, run_id: str) -> Run | None:
-        run = self._follow(run_id).run
+        run = self[run_id].run
         return run if run.state in TERMINAL else None
 
     def _find_current(self, run_id: str) -> Run:
         """Return the run that now does a run's work, which may be earlier in its chain."""
-        current = self._follow(run_id)
+        current = self[run_id]
         if not current.run.is_blocked:
             return current.run
         pending = [self._find_current(run.id) for run in self._dependencies(current) if run.completed_at is None]
@@ -423,117 +323,36 @@ class MemoryRuns:
     async def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:
         for entry in self[run_id].history:
             yield entry
-        run = await self.wait(run_id)
-        if run.state in REOPENABLE and run.replayed_as is not None:
-            async for entry in self.events(run.replayed_as):
-                yield entry
+        await self.wait(run_id)
 
     async def cancel(
         self, run_id: str, *, reason: str | None = None, children: bool = False, force: bool = False
     ) -> Run:
         describe_override(force=force)
         named = self[run_id]
-        target = named if named.run.state is RunState.CANCELED else self._follow(run_id)
-        self._cancel(target, reason, force=force)
-        self._canceled_with.pop(target.run.id, None)
-        lineage = [target]
-        while lineage[-1] is not named:
-            lineage.append(self._predecessors[lineage[-1].run.id])
-        shared_ids = self._cancel_children(lineage, reason, force=force) if children else []
-        taker_id = target.key_taken_by and self._follow(target.key_taken_by).run.id
-        notes = describe_successors(named.run.id, target.run, self._follow(run_id).run, taker_id)
-        for note in notes + describe_shared(shared_ids):
-            logger.warning("%s", note)
-        return target.run
+        descendants = self._find_descendants(named) if children else []
+        if any(child.envelope.unique is not None for child in descendants):
+            raise NeedsHarness("canceling a unique child with its parent")
+        for target in (named, *descendants):
+            self._cancel(target, reason, force=force)
+        return named.run
 
-    def _cancel_children(self, parents: Sequence[MemoryRun], reason: str | None, *, force: bool) -> list[str]:
-        """Cancel the descendants of runs, and return the IDs of the shared runs that are spared."""
-        parent_ids = {parent.run.id for parent in parents}
-        shared_ids: list[str] = []
-        for child in self._runs.values():  # A child is always added after its parent.
-            if child.run.parent not in parent_ids:
-                continue
-            if not child.is_shared:
-                self._cancel(child, reason, force=force)
-                parent_ids.add(child.run.id)
-            elif child.is_cancelable:
-                shared_ids.append(child.run.id)
-        return shared_ids
+    def _find_descendants(self, ancestor: MemoryRun) -> list[MemoryRun]:
+        descendants: dict[str, MemoryRun] = {}
+        for stored in self._runs.values():  # A child is always added after its parent.
+            if stored.run.parent == ancestor.run.id or stored.run.parent in descendants:
+                descendants[stored.run.id] = stored
+        return list(descendants.values())
 
     def _cancel(self, target: MemoryRun, reason: str | None, *, force: bool) -> None:
-        if not target.is_cancelable:
+        if target.run.state not in CANCELABLE:
             return
         if target.run.state is RunState.RUNNING or (target.has_journal and not force):
             raise NeedsHarness("canceling a handler that has started")
         target.enter(RunState.CANCELED, "canceled", reason=reason, failed_at=None)
         self.unblock()
 
-    def _find_obsolescence(self, stored: MemoryRun) -> Obsolescence | None:
-        """Return the reason why a failed run is obsolete, as `find_obsolete` does in a store."""
-        run = stored.run
-        if run.replayed_as is not None:
-            return Obsolescence(Reason.SUCCESSOR, self._follow(run.id).run.id)
-        if newer := self._find_newer_payload(stored):
-            return Obsolescence(Reason.NEWER_PAYLOAD, newer.run.id)
-        if stored.is_overtaken:
-            return Obsolescence(Reason.DELETED_NEWER_PAYLOAD)
-        if stored.key_taken_by is not None:
-            return Obsolescence(Reason.KEY_REUSE, self._follow(stored.key_taken_by).run.id)
-        parent = self._runs.get(run.parent or "")
-        if parent is not None and parent.has_journal and not stored.is_shared:
-            raise NeedsHarness("replaying the failed child of a durable run")
-        return None
-
-    def _find_newer_payload(self, stored: MemoryRun) -> MemoryRun | None:
-        """Return the last run that has started with a newer "keep the latest" payload."""
-        candidates = () if stored.latest_key is None else reversed(self._runs.values())
-        started = (other for other in candidates if other.latest_key == stored.latest_key and other.run.attempt)
-        return next((other for other in started if other.position > stored.position), None)
-
     async def _replay_run(
         self, run_id: str, *, delay: Any = None, reason: str | None = None, again: bool = False, force: bool = False
     ) -> str:
-        describe_override(again=again, force=force)
-        envelope = self[run_id].envelope
-        run = self[run_id].run
-        obsolescence = self._find_obsolescence(self[run_id]) if run.state in REOPENABLE else None
-        if obsolescence is not None and not (force and obsolescence.allows_force()):
-            is_dead_letter = run.state is RunState.DEAD_LETTERED
-            raise ReplayRefused(advise_obsolete(run_id, obsolescence, Recovery(), is_dead_letter=is_dead_letter))
-        replay_id = new_id()
-        key = derive_run_key(envelope) or run_id
-        changes = dict.fromkeys(("idempotency_key", "key_expires_in", "run_at", "expires_in", "unique")) | {
-            "id": replay_id,
-            "replay_of": run_id,
-            "replay_again": again,
-            "replay_force": force,
-            "work_key": derive_successor_key(replay_id, key, Renewal.AGAIN) if again else key,
-            "delay": delay,
-            "meta": envelope.meta if reason is None else envelope.meta | {"replay_reason": reason},
-        }
-        if run.available_at < BLOCKED_UNTIL:  # Otherwise, the replay inherits the dependencies.
-            changes |= {"payload": run.payload, "unset_fields": run.unset_fields}
-            changes |= {"after": (), "run_at": run.available_at if delay is None else None}
-        replay = envelope.model_copy(update=changes)
-        last = run
-        while last.replayed_as is not None:
-            last = self[last.replayed_as].run
-        if refusal := check_replay(replay, run.state, run.replayed_as, None if last is run else last.id):
-            raise ReplayRefused(refusal)
-        return (await self._dispatch(replay)).run_id
-
-
-def _frees_key(holder: MemoryRun, envelope: Envelope) -> bool:
-    on_failed_key = envelope.on_failed_key or ("return" if holder.has_journal else "new")
-    return holder.run.state in REOPENABLE and on_failed_key == "new"
-
-
-def _follow_key(earlier: MemoryRun, new: MemoryRun, *, is_expired: bool) -> None:
-    """Choose the `ctx.idempotency_key` of a run that takes over the idempotency key of an earlier run."""
-    is_edited = earlier.run.payload != new.run.payload
-    renewal = Renewal.EXPIRED if is_expired and (is_edited or earlier.run.state not in REOPENABLE) else None
-    key = derive_successor_key(earlier.run.id, earlier.envelope.work_key, renewal)
-    if key is not None:
-        new.envelope = new.envelope.model_copy(update={"work_key": key})
-    if renewal is None and is_edited:
-        logger.warning(REUSED_KEY_WARNING, new.run.id, earlier.run.id)
+        raise NeedsHarness("replays")

@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator
 import pytest
 
 import actorjobs as aj
-from actorjobs.testing import InlineDispatcher
 from actorjobs.testing.harness import JobHarness
 
 pytestmark = pytest.mark.slow
@@ -101,12 +100,4 @@ async def test_dispatch_in_a_transaction_after_an_expiry_is_charged(harness: Job
     async with harness.runtime.store.engine.begin() as connection:
         await keyed.options(tx=connection).dispatch(200)
     await harness.advance(5)
-    assert list(charges.values()) == [100, 200]
-
-
-async def test_inline_dispatcher_renews_an_expired_key_after_a_success() -> None:
-    job = charge.options(idempotency_key="order-1", key_expires_in=1e-6)
-    with InlineDispatcher(jobs=[charge]):
-        for cents in (100, 200):
-            await job.dispatch(cents)
     assert list(charges.values()) == [100, 200]

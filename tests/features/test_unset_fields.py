@@ -259,8 +259,7 @@ async def test_older_release_ignores_a_new_parameter_but_not_the_set_fields(make
 async def test_doubles_keep_the_set_fields() -> None:
     with InlineDispatcher():
         runs = [await update.dispatch(RENAME), await aj.chain(source.step(), update_user.step([RENAME])).dispatch()]
-        runs.append(await runs[1].replay(again=True))
-        assert await get_results(runs) == [dump(RENAME)] * 3
+        assert await get_results(runs) == [dump(RENAME)] * 2
     with InlineDispatcher(on_error=lambda *_: None):
         await fail.dispatch(RENAME)
     assert seen == [dump(RENAME)]

@@ -103,7 +103,6 @@ async def test_inline_runs_have_the_key_of_a_stored_run(make_runtime: MakeRuntim
     with InlineDispatcher(jobs=[read_key]):
         handle = await keyed.dispatch()
         assert await handle.result() == key
-        assert await (await handle.replay(again=True)).result() != key
 
 
 def test_derivation_is_stable() -> None:

@@ -9,9 +9,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import asdict, dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial
-from itertools import product
 from typing import Any
 
 import pytest
@@ -54,8 +53,6 @@ async def work(order: Order, ctx: aj.JobContext) -> Order:
     if order.action in ERRORS:
         raise ERRORS[order.action]()
     match order.action:
-        case "fail once" if calls.count(order.action) == 1:
-            raise aj.Fail("declined")
         case "context":
             calls.append(f"{origin.get()} {aj.current_tenant()}")
             origin.set("handler")
@@ -67,8 +64,12 @@ async def work(order: Order, ctx: aj.JobContext) -> Order:
             return object()
         case "failing child":
             await work.dispatch(Order(action="fail"))
+        case "delayed child":
+            awaited["child"] = await work.dispatch(Order(), delay=60)
         case "unique child":
-            awaited[order.action] = await work.dispatch(Order(), delay=60, unique=aj.Unique())
+            awaited["child"] = await work.dispatch(Order(), delay=60, unique=aj.Unique())
+        case "grandchild":
+            await work.dispatch(Order(action="delayed child"))
         case "later child":
             await work.dispatch(Order(), after=ctx.run_id)
             calls.append("returning")
@@ -134,8 +135,6 @@ class Subject:
 
     dispatcher: Any
     drain: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
-    expire_keys: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
-    """Let the time of `EXPIRING` pass, which only a virtual clock needs."""
 
     async def dispatch(self, action: str = "succeed", job: Any = work, **options: Any) -> Any:
         return await self.send(self.dispatcher.dispatch(job, Order(action=action), **options))
@@ -152,8 +151,6 @@ class Subject:
 
 
 Scenario = Callable[[Subject], Awaitable[list[Any]]]
-LATEST = aj.Unique(["password"], while_="queued", on_conflict="replace")
-EXPIRING: dict[str, Any] = {"idempotency_key": "key", "key_expires_in": 1e-6}
 
 
 def dispatching(*actions: str, **options: Any) -> Scenario:
@@ -189,60 +186,17 @@ async def key_per_tenant(subject: Subject) -> list[Any]:
     return [await subject.dispatch(idempotency_key="key", tenant=tenant) for tenant in "aba"]
 
 
+async def canceled_key(subject: Subject) -> list[Any]:
+    first = await subject.dispatch(delay=60, idempotency_key="key")
+    await subject.send(first.cancel())
+    return [first, await subject.dispatch(idempotency_key="key", on_failed_key="return")]
+
+
 async def canceled_dependency(subject: Subject) -> list[Any]:
     first = await subject.dispatch(delay=60)
     second = await subject.dispatch(after=first)
     await subject.send(first.cancel("no need"))
     return [first, second]
-
-
-async def canceled_key(subject: Subject) -> list[Any]:
-    first = await subject.dispatch(delay=60, idempotency_key="key")
-    await subject.send(first.cancel())
-    return [first, await subject.dispatch(idempotency_key="key")]
-
-
-async def replay(subject: Subject) -> list[Any]:
-    first = await subject.dispatch("fail once", idempotency_key="key", tags=["a"], expires_in=600, unique=aj.Unique())
-    dependent = await subject.dispatch(after=first)
-    second = await subject.send(first.replay(reason="fixed"))
-    repeated = await subject.dispatch("fail once", idempotency_key="key")
-    return [first, dependent, second, repeated, await subject.send(second.replay(delay=60, again=True))]
-
-
-def replaying_canceled(action: str, **options: Any) -> Scenario:
-    async def scenario(subject: Subject) -> list[Any]:
-        replays = []
-        for delay in (None, 0):
-            first = await subject.dispatch(action, **options)
-            await subject.send(first.cancel())
-            replays.append(await subject.send(first.replay(delay=delay)))
-        return replays
-
-    return scenario
-
-
-async def replayed_link(subject: Subject) -> list[Any]:
-    links = await chaining("succeed", "succeed")(subject)
-    return [
-        await subject.send(link.replay(delay=delay, again=True)) for link, delay in zip(links, (None, 60), strict=True)
-    ]
-
-
-def replaying_with_overrides(action: str, **options: Any) -> Scenario:
-    """Try each override twice on a new run, and once on its successor."""
-
-    async def scenario(subject: Subject) -> list[Any]:
-        handles = []
-        for again, force in product((False, True), repeat=2):
-            first = await subject.dispatch(action, **options)
-            replays = [await subject.send(first.replay(again=again, force=force)) for _ in range(2)]
-            if isinstance(replays[0], aj.RunHandle):
-                replays.append(await subject.send(replays[0].replay(again=again, force=force)))
-            handles += [first, *replays]
-        return handles
-
-    return scenario
 
 
 async def canceled_dead_letter(subject: Subject) -> list[Any]:
@@ -252,93 +206,12 @@ async def canceled_dead_letter(subject: Subject) -> list[Any]:
     return [first, dependent]
 
 
-async def canceled_successor(subject: Subject) -> list[Any]:
-    first = await subject.dispatch("fail")
-    second = await subject.send(first.replay())
-    third = await subject.send(second.replay(delay=60))
-    calls.append((await subject.send(first.cancel("no need"))).state)
-    return [first, second, third]
-
-
-async def repeated_cancellation(subject: Subject) -> list[Any]:
-    first = await subject.dispatch(delay=60)
-    await subject.send(first.cancel())
-    second = await subject.send(first.replay())
-    await subject.send(first.cancel())
-    return [first, second]
-
-
-def canceling_children(action: str, *, is_shared: bool) -> Scenario:
+def canceling_parent(action: str, *, children: bool) -> Scenario:
     async def scenario(subject: Subject) -> list[Any]:
         parent = await subject.dispatch(action)
-        if is_shared:
-            await subject.dispatch(delay=60, unique=aj.Unique())
-        await subject.send(parent.cancel(children=True))
-        return [parent, awaited.pop(action)]
-
-    return scenario
-
-
-def overtaking(action: str, **options: Any) -> Scenario:
-    """Replay both payloads of a key, each without and with `force`. The older one has failed."""
-
-    async def scenario(subject: Subject) -> list[Any]:
-        older = await subject.dispatch("fail", unique=LATEST)
-        newer = await subject.dispatch(action, unique=LATEST, **options)
-        replays = [await subject.send(older.replay(force=force)) for force in (False, True)]
-        successor = next(replay for replay in replays if isinstance(replay, aj.RunHandle))
-        return [older, newer, *replays, await subject.send(newer.replay()), await subject.send(successor.replay())]
-
-    return scenario
-
-
-async def overtaken_before_due(subject: Subject) -> list[Any]:
-    older = await subject.dispatch("fail", unique=LATEST, delay=60)
-    await subject.send(older.cancel())
-    newer = await subject.dispatch(unique=LATEST)
-    refused, forced = [await subject.send(older.replay(delay=0, force=force)) for force in (False, True)]
-    return [older, newer, refused, forced, await subject.send(forced.replay())]
-
-
-def reusing_expired_key(*actions: str, **options: Any) -> Scenario:
-    async def scenario(subject: Subject) -> list[Any]:
-        handles = []
-        for action in actions:
-            handles.append(await subject.dispatch(action, **EXPIRING, **options))
-            await subject.expire_keys()
-        return handles
-
-    return scenario
-
-
-async def run_whose_key_was_taken(subject: Subject) -> list[Any]:
-    first = await subject.dispatch("fail", **EXPIRING)
-    second = await subject.send(first.replay())
-    await subject.expire_keys()
-    taker = await subject.dispatch(delay=60, **EXPIRING)
-    refused, forced = [await subject.send(second.replay(force=force)) for force in (False, True)]
-    refused_again = await subject.send(forced.replay())
-    await subject.send(first.cancel())
-    return [first, second, taker, refused, forced, refused_again]
-
-
-async def expired_key_of_blocked_run(subject: Subject) -> list[Any]:
-    dependency = await subject.dispatch("fail once")
-    blocked = await subject.dispatch(after=dependency, **EXPIRING)
-    await subject.expire_keys()
-    second = await subject.dispatch(**EXPIRING)
-    await subject.send(dependency.replay())
-    return [blocked, second]
-
-
-def repeating_expired_chain(action: str) -> Scenario:
-    async def scenario(subject: Subject) -> list[Any]:
-        handles = []
-        for _ in range(2):
-            chain = aj.chain(work.options(**EXPIRING).step(Order()), work.step(Order(action=action)), work.step())
-            handles.append(await subject.send(chain.dispatch()))
-            await subject.expire_keys()
-        return handles
+        unrelated = await subject.dispatch(delay=60)
+        await subject.send(parent.cancel(children=children))
+        return [parent, unrelated, awaited.pop("child")]
 
     return scenario
 
@@ -352,9 +225,8 @@ async def context_variables(subject: Subject) -> list[Any]:
 
 
 async def awaited_runs(subject: Subject) -> list[Any]:
-    for action in ("fail", "cancel", "invalid result", "fail once", "snooze"):
+    for action in ("fail", "cancel", "invalid result", "succeed", "snooze"):
         awaited[action] = await subject.dispatch(action)
-    await subject.send(awaited["fail once"].replay())
     await subject.send(awaited["snooze"].cancel("no need"))
     for action in awaited:
         await subject.dispatch(action, waiter)
@@ -396,14 +268,11 @@ ACCEPTING = {
     "invalid envelope": invalid_envelope,
     "key": dispatching("succeed", "succeed", "other", idempotency_key="key"),
     "key per tenant": key_per_tenant,
-    "canceled key": canceled_key,
+    "canceled key is returned": canceled_key,
     "unique": dispatching("succeed", "succeed", "error", "error", unique=aj.Unique()),
     "unique raises": dispatching("snooze", "snooze", unique=aj.Unique(on_conflict="raise")),
     "unique while queued": dispatching("succeed", "succeed", unique=aj.Unique(while_="queued")),
     "unique per period": dispatching("succeed", "succeed", "fail", "fail", unique=aj.Unique(period=366 * 86400)),
-    "replay of a delayed run": replaying_canceled("succeed", delay=3600),
-    "replay of an unfinished run": replaying_with_overrides("succeed", delay=60),
-    "repeated cancellation": repeated_cancellation,
     "transactions": transactions,
 }
 PERFORMING = {
@@ -412,7 +281,6 @@ PERFORMING = {
     "progress": dispatching("report"),
     "children": dispatching("failing child", "later child"),
     "complete_in": dispatching("commit", "no commit"),
-    "failed key": dispatching("fail", "fail", "error", "error", idempotency_key="key"),
     "failed key is returned": dispatching("fail", "fail", idempotency_key="key", on_failed_key="return"),
     "durable": dispatching("succeed", "cancel", job=durable),
     "durable key": dispatching("fail", "fail", job=durable, idempotency_key="key"),
@@ -421,34 +289,13 @@ PERFORMING = {
     "canceled chain": chaining("snooze", cancel=True),
     "rejected chain": rejected_chain,
     "canceled dependency": canceled_dependency,
-    "replay": replay,
-    "replay of a chain link": replayed_link,
-    "replay of a snoozed run": replaying_canceled("snooze"),
-    "replay of a retrying run": replaying_canceled("error"),
-    "canceled chain with a key": chaining("cancel", "cancel", idempotency_key="key"),
     "chain beyond a deadline": chain_beyond_deadline,
     "expiry of a started run": dispatching("snooze", "error", expires_in=600),
     "context variables": context_variables,
     "awaited runs": awaited_runs,
-    "replay of a success": replaying_with_overrides("succeed"),
-    "replay of a failure": replaying_with_overrides("fail"),
     "canceled dead letter": canceled_dead_letter,
-    "canceled successor": canceled_successor,
-    "canceled child": canceling_children("unique child", is_shared=False),
-    "shared child": canceling_children("unique child", is_shared=True),
-    "overtaken by a success": overtaking("succeed"),
-    "overtaken by a failure": overtaking("cancel"),
-    "overtaken before it was due": overtaken_before_due,
-    "newer payload has not started": overtaking("succeed", delay=60),
-    "expired key after a success": reusing_expired_key("succeed", "succeed", "other"),
-    "expired key with the same payload": reusing_expired_key("fail", "fail", "fail", on_failed_key="return"),
-    "expired key with another payload": reusing_expired_key("fail", "cancel", "cancel", "succeed"),
-    "expired key of an unfinished run": reusing_expired_key("snooze", "snooze", "succeed"),
-    "expired key of a blocked run": expired_key_of_blocked_run,
-    "run whose key was taken": run_whose_key_was_taken,
-    "expired key of a succeeded chain": repeating_expired_chain("succeed"),
-    "expired key of a failed chain": repeating_expired_chain("fail"),
-    "expired key of an unfinished chain": repeating_expired_chain("snooze"),
+    "canceled descendants": canceling_parent("grandchild", children=True),
+    "parent canceled without its unique child": canceling_parent("unique child", children=False),
 }
 UNCOMPARED_FIELDS = ("namespace", "traceparent", "trace_id", "claimed_by", "unique_digest")
 
@@ -505,7 +352,7 @@ async def test_inline_dispatcher_matches_a_runtime(
     scenario = (ACCEPTING | PERFORMING)[name]
     origin.set("test")
     async with JobHarness(work, durable, waiter, long_sleep, store=sqlite_url) as harness:
-        expected = await observe(scenario, Subject(harness.runtime, harness.drain, partial(harness.advance, 1)))
+        expected = await observe(scenario, Subject(harness.runtime, harness.drain))
     warnings = pop_warnings(caplog)
     with InlineDispatcher(on_error=lambda error, job: None) as inline:
         assert await observe(scenario, Subject(inline)) == expected
@@ -580,20 +427,9 @@ async def test_exceeding_a_durable_time_limit_is_refused(job: Any) -> None:
     assert not calls
 
 
-async def test_expired_run_is_refused() -> None:
-    calls.clear()
-    with InlineDispatcher(on_error=lambda error, job: None):
-        first = await work.dispatch(Order(action="fail once"))
-        await work.dispatch(Order(), after=first, expires_in=0.01)
-        await asyncio.sleep(0.02)
-        with pytest.raises(aj.InvalidOption, match=r"expires.*job_harness"):
-            await first.replay()
-    assert "succeed" not in calls
-
-
 async def test_recovery_of_a_durable_dead_letter_is_refused() -> None:
     with InlineDispatcher(on_error=lambda error, job: None):
-        dispatch = partial(durable.dispatch, Order(action="fail"), **EXPIRING)
+        dispatch = partial(durable.dispatch, Order(action="fail"), idempotency_key="key", on_failed_key="new")
         run = await dispatch()
         for operation in (run.cancel, run.replay, dispatch):
             with pytest.raises(aj.InvalidOption, match="job_harness"):
@@ -601,22 +437,47 @@ async def test_recovery_of_a_durable_dead_letter_is_refused() -> None:
         assert (await run.cancel(force=True)).state is aj.RunState.CANCELED
 
 
+@pytest.mark.parametrize("make", [InlineDispatcher, RecordingDispatcher, fake_context])
+async def test_repeating_a_run_is_refused(make: Callable[[], Any]) -> None:
+    double = make()
+    dispatch = partial(double.dispatch, work, Order(), delay=60, idempotency_key="key")
+    first = await dispatch()
+    await first.cancel()
+    replay = work.envelope(Order()).model_copy(update={"replay_of": first.id})
+    for operation in (first.replay, partial(double.dispatch, replay)):
+        with pytest.raises(aj.InvalidOption, match=r"replays.*job_harness"):
+            await operation()
+    with pytest.raises(aj.InvalidOption, match=r"key of a failed run.*job_harness"):
+        await dispatch()
+
+
+async def test_reusing_the_key_of_a_dead_letter_is_refused() -> None:
+    calls.clear()
+    with InlineDispatcher(on_error=lambda error, job: None):
+        await work.dispatch(Order(action="fail"), idempotency_key="key")
+        with pytest.raises(aj.InvalidOption, match=r"key of a failed run.*job_harness"):
+            await work.dispatch(Order(), idempotency_key="key")
+    assert "succeed" not in calls
+
+
+async def test_canceling_a_unique_child_with_its_parent_is_refused() -> None:
+    with InlineDispatcher():
+        parent = await work.dispatch(Order(action="unique child"))
+        with pytest.raises(aj.InvalidOption, match=r"unique child.*job_harness"):
+            await parent.cancel(children=True)
+        assert (await awaited.pop("child").cancel()).state is aj.RunState.CANCELED
+
+
+async def test_expired_run_is_refused() -> None:
+    calls.clear()
+    with InlineDispatcher(), pytest.raises(aj.InvalidOption, match=r"expires.*job_harness"):
+        await work.dispatch(Order(), run_at=datetime(2020, 1, 1, tzinfo=UTC), expires_in=60)
+    assert not calls
+
+
 async def test_chain_without_a_stored_result_is_refused() -> None:
     with InlineDispatcher(on_error=lambda error, job: None), pytest.raises(aj.InvalidOption, match="job_harness"):
         await aj.chain(work.step(Order(action="invalid result")), work.step()).dispatch()
-
-
-@pytest.mark.parametrize("make", [InlineDispatcher, RecordingDispatcher, fake_context])
-async def test_restoring_a_canceled_dependent_is_refused(make: Callable[[], Any]) -> None:
-    dispatch = partial(make().dispatch, work, Order())
-    first = await dispatch(delay=60, idempotency_key="key")
-    await dispatch(after=first)
-    await first.cancel()
-    for operation in (first.replay, partial(dispatch, idempotency_key="key")):
-        with pytest.raises(aj.InvalidOption, match=r"dependents.*job_harness"):
-            await operation()
-    assert (await first.run()).replayed_as is None
-    assert not (await dispatch()).existing
 
 
 async def test_error_of_a_child_does_not_reach_a_concurrent_dispatch() -> None:

@@ -147,12 +147,10 @@ async def test_recorded_dispatches_can_be_asserted() -> None:
         assert [envelope.payload["to"] for envelope in recorded.of(send)] == ["ann", "ben"]
 
 
-async def test_a_recorded_run_can_be_canceled_and_replayed() -> None:
-    with RecordingDispatcher() as recorded:
+async def test_a_recorded_run_can_be_canceled() -> None:
+    with RecordingDispatcher():
         handle = await send.dispatch(Mail(to="ann"))
         assert (await handle.cancel("no need")).state is aj.RunState.CANCELED
-        assert (await (await handle.replay()).run()).replay_of == handle.id
-        assert len(recorded.dispatches) == 2
 
 
 async def test_recording_stops_after_the_block_exits() -> None:
