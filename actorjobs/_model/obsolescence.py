@@ -16,8 +16,6 @@ class Reason(Enum):
     DELETED_SUCCESSOR = "it had a successor, which may have done its work before it was deleted"
     NEWER_PAYLOAD = "run {} has started with a newer payload"
     DELETED_NEWER_PAYLOAD = "a run with a newer payload has started"
-    KEY_REUSE = "run {} has taken its expired idempotency key"
-    DELETED_KEY_REUSE = "a later run took its expired idempotency key before it was deleted"
     PARENT_CONTINUED = "its parent, run {}, stopped waiting for it, and may have done its work in another way"
     PARENT_UNFINISHED = "its parent, run {}, has stopped waiting for it, and may be doing its work in another way"
     PARENT_REWOUND = "its parent, run {}, was retried from a step before its dispatch"

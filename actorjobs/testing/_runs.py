@@ -72,7 +72,6 @@ class MemoryRun:
         row = add_timestamps(NewRun(envelope, envelope_to_row(envelope)), datetime.now(UTC), lambda time: time)
         self.envelope = envelope
         self.fingerprint: str | None = row["fingerprint"]
-        self.key_expires_at: datetime | None = row["key_expires_at"]
         if envelope.after:
             state = RunState.SCHEDULED
             available_at = BLOCKED_UNTIL
@@ -213,10 +212,9 @@ class MemoryRuns:
         holder = self._find_latest(new.run, "idempotency_key")
         if holder is None:
             return None
-        is_expired = holder.key_expires_at is not None and holder.key_expires_at <= new.run.inserted_at
         on_failed_key = new.envelope.on_failed_key or ("return" if holder.has_journal else "new")
-        if is_expired or (holder.run.state in REOPENABLE and on_failed_key == "new"):
-            raise NeedsHarness("reusing the idempotency key of a failed run, or an expired key")
+        if holder.run.state in REOPENABLE and on_failed_key == "new":
+            raise NeedsHarness("reusing the idempotency key of a failed run")
         if holder.fingerprint != new.fingerprint:
             raise IdempotencyConflict(
                 f"The idempotency key is already used by run {holder.run.id} of {new.run.job}, which has a different "

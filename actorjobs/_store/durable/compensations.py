@@ -12,7 +12,7 @@ from sqlalchemy import ColumnElement, Connection, func, or_, select
 
 from actorjobs._model.callback_key import is_callback_key
 from actorjobs._model.durable import GENERATED_KEY, EffectKey, StepKind, StepState, step_digest
-from actorjobs._model.run import BLOCKED_UNTIL, RunState
+from actorjobs._model.run import RunState
 from actorjobs._store.context import StoreContext
 from actorjobs._store.durable.rows import StepRow
 from actorjobs._store.schema.bulk import fetch_among
@@ -30,10 +30,6 @@ MUST_COMPENSATE = (runs.c.state == RunState.DEAD_LETTERED.value) & or_(
     is_found(_OF_RUN.where(IS_COMPENSATION, steps.c.state != StepState.DONE.value)),
 )
 """The SQL condition that a run was dead-lettered in a compensation, or on its way to a cancellation."""
-# A deferred run is blocked too, but only by its own commit. Unlike other blocked runs, it has a digest.
-_IS_UNBLOCKED = (runs.c.available_at < BLOCKED_UNTIL) | runs.c.unique_digest.is_not(None)
-OUTLASTS_KEY_EXPIRY = (runs.c.finished_at.is_(None) & _IS_UNBLOCKED) | MUST_COMPENSATE
-"""The SQL condition that a run keeps its idempotency key even after `key_expires_in`."""
 
 _Journal: TypeAlias = dict[str, StepRow]
 """The entries of a run in order, by `step_digest`."""

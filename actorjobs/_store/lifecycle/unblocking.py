@@ -55,7 +55,6 @@ from actorjobs._store.lifecycle.deferral import (
     find_overtaking,
     list_deferred,
     replace_with_aliases,
-    restore_expired_keys,
 )
 from actorjobs._store.lifecycle.transitions import Cause, finish_blocked
 from actorjobs._store.lifecycle.uniqueness import describe_as_dispatch, start_unique
@@ -556,7 +555,6 @@ def _start_unique(
     substitute(context, connection, [(rows[run_id], other) for run_id, other in duplicates.items()])
     due = move_messages(context, connection, duplicates)
     replace_with_aliases(context, connection, joined)
-    restore_expired_keys(connection, (rows[run_id] for run_id in joined))
     holder_ids = set(duplicates.values()) - rows.keys()  # A replacement can make an earlier run due.
     for holder in context.fetch_by_id(connection, SummaryRow, holder_ids).values():
         due.append(NextAttempt(holder.queue, holder.job, holder.id, holder.attempt + 1))

@@ -89,7 +89,7 @@ COLUMNS = (
     "order_rank",
 )
 """The columns that `envelope_to_row` returns, in order."""
-TIMESTAMP_COLUMNS = ("state", "inserted_at", "available_at", "expires_at", "key_expires_at")
+TIMESTAMP_COLUMNS = ("state", "inserted_at", "available_at", "expires_at")
 """The columns that `add_timestamps` adds."""
 PER_RUN_COLUMNS: Sequence[Literal["id", "payload", "unset_fields", "traceparent"]] = (
     "id",
@@ -103,8 +103,10 @@ They are in the same order as the values in `Envelopes.entries`.
 """
 
 _TIMING_TYPES: Mapping[str, Any] = {
-    **dict.fromkeys(("now", "run_at", "expires_from"), UtcDateTime),
-    **dict.fromkeys(("delay", "key_expires_in"), Double),
+    "now": UtcDateTime,
+    "run_at": UtcDateTime,
+    "expires_from": UtcDateTime,
+    "delay": Double,
 }
 
 _insert_seq = count()
@@ -196,7 +198,6 @@ def add_timestamps(new: NewRun, now: datetime, to_database: Callable[[datetime],
         expires_at = to_database(start + timedelta(seconds=envelope.expires_in))
     if envelope.run_at is not None:
         due = max(due, envelope.run_at)
-    key_expires_in = envelope.key_expires_in
     inserted_at = to_database(now)
     return {
         **row,
@@ -205,7 +206,6 @@ def add_timestamps(new: NewRun, now: datetime, to_database: Callable[[datetime],
         "inserted_at": inserted_at,
         "available_at": inserted_at if due is now else to_database(due),
         "expires_at": expires_at,
-        "key_expires_at": None if key_expires_in is None else to_database(now + timedelta(seconds=key_expires_in)),
     }
 
 
@@ -225,7 +225,6 @@ def present_values(namespace: str, new: NewRun) -> dict[str, Any]:
         "delay": envelope.delay or None,
         "run_at": envelope.run_at and envelope.run_at.astimezone(UTC),
         "expires_from": get_expiry_start(envelope),
-        "key_expires_in": envelope.key_expires_in,
     }
     return {name: value for name, value in values.items() if value is not None}
 
@@ -255,8 +254,6 @@ def build_single_insert(names: Sequence[str], table: str, *, now: str, seconds: 
     values["available_at"] = due
     if "expires_in" in names:
         values["expires_at"] = f"{expiry_start} + {seconds.format(':expires_in')}"
-    if "key_expires_in" in names:
-        values["key_expires_at"] = f"{now} + {seconds.format(':key_expires_in')}"
     table = table.replace(":", r"\:")  # Otherwise, `text` would read a colon as the start of a parameter.
     return f"INSERT INTO {table} ({', '.join(values)}) SELECT {', '.join(values.values())}"
 

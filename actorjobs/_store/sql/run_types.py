@@ -180,7 +180,7 @@ class RunRow(LockedRun, KeyedRun):
     input_from: str | None
     work_key: str | None
     fingerprint: str | None
-    key_expires_at: datetime | None
+    kept_until: datetime | None
     uniqueness_config: str | None
     latest_key: str | None
     first_inserted_at: datetime | None
@@ -213,7 +213,6 @@ class RunRow(LockedRun, KeyedRun):
     canceled_with: str | None
     costs: str | None
     abandoned_on: str | None
-    key_taken_by: str | None
     is_overtaken: bool | None
     is_shared: bool | None
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime
 from functools import cache, partial
 from typing import NamedTuple, TypeVar
 
@@ -33,7 +32,6 @@ class KeyHolder(KeyedRun):
     version: int
     first_version: int | None
     fingerprint: str | None
-    key_expires_at: datetime | None
 
 
 class WantedKey(NamedTuple):
