@@ -5,7 +5,6 @@ Each one is the counterexample to a plausible rule for `ctx.idempotency_key`.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
@@ -28,7 +27,7 @@ async def charge(ctx: aj.JobContext, cents: int, error: str | None = None) -> No
         raise aj.Fail("The request timed out.")
 
 
-keyed = charge.options(idempotency_key="order-1", key_expires_in=60)
+keyed = charge.options(idempotency_key="order-1")
 
 
 @pytest.fixture(autouse=True)
@@ -43,24 +42,21 @@ async def harness(every_url: str) -> AsyncIterator[JobHarness]:
 
 
 @pytest.mark.parametrize("error", ["timeout", "fail"])
-@pytest.mark.parametrize(("seconds", "expected"), [(1, [100]), (61, [100, 200])], ids=["unexpired", "expired"])
-async def test_other_payload_after_a_failure_is_charged_only_once_the_key_has_expired(
-    harness: JobHarness, error: str, seconds: int, expected: list[int]
-) -> None:
+async def test_other_payload_after_a_failure_is_not_charged(harness: JobHarness, error: str) -> None:
     first = await keyed.dispatch(100, error)
-    await harness.advance(seconds)
+    await harness.advance(1)
     await keyed.dispatch(200)
     await harness.advance(1)
     with pytest.raises(aj.RunStateConflict, match="obsolete"):
         await harness.runtime.runs.replay(first.id, payload={"cents": 300})
     await harness.advance(1)
-    assert list(charges.values()) == expected
+    assert list(charges.values()) == [100]
 
 
 @pytest.mark.parametrize("error", ["timeout", "fail"])
 async def test_edited_replay_of_a_failure_is_not_charged(harness: JobHarness, error: str) -> None:
     first = await keyed.dispatch(100, error)
-    await harness.advance(61)
+    await harness.advance(1)
     replay = await harness.runtime.runs.replay(first.id, payload={"cents": 300})
     await harness.advance(1)
     assert ((await replay.run()).state, list(charges.values())) == ("succeeded", [100])
@@ -68,7 +64,7 @@ async def test_edited_replay_of_a_failure_is_not_charged(harness: JobHarness, er
 
 async def test_dispatch_after_a_deleted_timeout_is_not_charged(harness: JobHarness) -> None:
     first = await keyed.dispatch(100, "timeout")
-    await harness.advance(61)
+    await harness.advance(1)
     await harness.runtime.runs.delete(first.id)
     await keyed.dispatch(100)
     await harness.advance(1)
@@ -83,21 +79,4 @@ async def test_edited_replay_that_is_submitted_twice_is_charged_once(harness: Jo
     with pytest.raises(aj.RunStateConflict, match="already been replayed"):
         await harness.runtime.runs.replay(first.id, payload={"cents": 200}, again=True)
     await harness.advance(1)
-    assert list(charges.values()) == [100, 200]
-
-
-async def test_concurrent_dispatches_after_an_expiry_are_charged_once(harness: JobHarness) -> None:
-    await keyed.dispatch(100)
-    await harness.advance(61)
-    await asyncio.gather(keyed.dispatch(200), keyed.dispatch(200))
-    await harness.advance(1)
-    assert list(charges.values()) == [100, 200]
-
-
-async def test_dispatch_in_a_transaction_after_an_expiry_is_charged(harness: JobHarness) -> None:
-    await keyed.dispatch(100)
-    await harness.advance(61)
-    async with harness.runtime.store.engine.begin() as connection:
-        await keyed.options(tx=connection).dispatch(200)
-    await harness.advance(5)
     assert list(charges.values()) == [100, 200]

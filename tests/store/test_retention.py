@@ -92,18 +92,18 @@ async def test_dead_workers_and_declared_schedules_go_once_they_are_unused(store
     assert await fetch(store, select(tables.workers.c.id)) == [("busy",)]
 
 
-async def test_run_is_kept_until_its_keys_end(store: Store, clock: VirtualClock) -> None:
-    keyed = await create_run_in(store, RunState.SUCCEEDED, idempotency_key="a", key_expires_in=100)
-    daily = await create_run_in(store, RunState.SUCCEEDED, unique=DAILY, idempotency_key="b", key_expires_in=10)
-    _, members = await finish_batch(
-        store, {"idempotency_key": "c", "key_expires_in": 100}, {"unique": DAILY, "payload": 2}, {}
-    )
+async def test_unique_run_is_kept_until_its_period_ends(store: Store, clock: VirtualClock) -> None:
+    keyed = await create_run_in(store, RunState.SUCCEEDED, idempotency_key="a")
+    daily = await create_run_in(store, RunState.SUCCEEDED, unique=DAILY, idempotency_key="b")
+    _, members = await finish_batch(store, {"unique": DAILY, "payload": 2}, {"idempotency_key": "c"})
     ids = [keyed.id, daily.id, *members]
-    await clock.advance(99)
+    await clock.advance(100)
     await purge(store, KEEP_NOTHING)
-    assert [(run.id, run.batch) for run in await store.runs.get_existing(ids)] == [(each, None) for each in ids[:4]]
-    assert (await read_row(store, daily.id)).idempotency_key is None
-    for seconds, expected in ((1, {daily.id, members[1]}), (86299, {daily.id, members[1]}), (1, set())):
+    kept = [(run.id, run.batch, run.idempotency_key) for run in await store.runs.get_existing(ids)]
+    assert kept == [(daily.id, None, "b"), (members[0], None, None)]
+    await clock.advance(2 * retention.RESTART_SECONDS)
+    assert await store.retention.overdue(KEEP_NOTHING) == 0
+    for seconds, expected in ((86299 - 2 * retention.RESTART_SECONDS, {daily.id, members[0]}), (1, set())):
         await clock.advance(seconds)
         await purge(store, KEEP_NOTHING)
         assert set(await store.runs.states(ids)) == expected
@@ -170,7 +170,6 @@ async def test_each_own_retention_applies_unless_it_is_corrupt(store: Store, clo
 async def test_overdue_is_the_delay_of_the_oldest_deletable_record(store: Store, clock: VirtualClock) -> None:
     parent = await claim_new_run(store)
     await create_run_in(store, RunState.SUCCEEDED, parent=parent.run_id)
-    await create_run_in(store, RunState.SUCCEEDED, idempotency_key="a", key_expires_in=50)
     needed_batch, _ = await finish_batch(store)
     _, [needed_member] = await finish_batch(store, {})
     needed = await create_run_in(store, RunState.SUCCEEDED)

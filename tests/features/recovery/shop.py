@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -128,14 +129,15 @@ async def signup(ctx: aj.DurableContext, name: str) -> None:
     await ctx.step("welcome", perform, name)
 
 
-@job("shop:approval")
-async def approval(ctx: aj.DurableContext) -> None:
-    await ctx.step("use", perform, await ctx.wait_for("answer", str))
+@job("shop:best-effort")
+async def best_effort(ctx: aj.DurableContext, item: str) -> None:
+    with suppress(aj.RunFailed):
+        await ctx.wait_for(await ctx.dispatch("entry", ledger, item))
 
 
 JOBS = (
     *(charge, post, ledger, account, price, stock, alert, order, statement),
-    *(fallback, saga, refunding, notify, plain, reprice, signup, approval),
+    *(fallback, saga, refunding, notify, plain, reprice, signup, best_effort),
 )
 
 

@@ -10,6 +10,7 @@ import pytest
 import actorjobs as aj
 from tests.features.recovery.shop import (
     Shop,
+    best_effort,
     charge,
     effects,
     failing,
@@ -236,10 +237,11 @@ async def test_obsolete_runs_do_not_use_up_a_limit(shop: Shop) -> None:
 
 
 async def test_refusal_says_how_to_free_the_key_of_an_obsolete_run(shop: Shop) -> None:
-    hourly = ledger.options(idempotency_key="hourly", key_expires_in=60)
-    old = await shop.fail(hourly.dispatch("old"), "old", seconds=100)
-    await hourly.dispatch("new")
+    await shop.fail(best_effort.dispatch("old"), "old")
+    [old] = await shop.runs.list(job=ledger.name)
+    await ledger.dispatch("new")
     [(_, reason)] = (await shop.recover()).failed
     assert f"frees its Ordered key for later runs, use `runs cancel {old.id}`" in reason
-    await shop.fail(old.cancel())
+    await shop.runs.cancel(old.id)
+    await shop.work()
     assert effects == ["new"]

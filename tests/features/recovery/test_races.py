@@ -39,7 +39,7 @@ async def start_batch(runtime: aj.Runtime) -> aj.RunHandle[Any]:
 
 
 APPLICATIONS: dict[str, Callable[[aj.Runtime], Awaitable[aj.RunHandle[Any]]]] = {
-    "keyed": lambda _: charge.options(idempotency_key="k", key_expires_in=1).dispatch("a"),
+    "keyed": lambda _: charge.options(idempotency_key="k").dispatch("a"),
     "parent": lambda _: order.dispatch(["a", "b"]),
     "saga": lambda _: saga.dispatch(),
     "batch": start_batch,
@@ -53,7 +53,7 @@ async def test_concurrent_commands_repeat_no_effect(any_url: str, application: s
 
     async def redeliver(runtime: aj.Runtime, _: str, tenant: str) -> None:
         with aj.tenant(tenant):
-            await runtime.dispatch(charge.options(idempotency_key="k", key_expires_in=1), "a")
+            await runtime.dispatch(charge.options(idempotency_key="k"), "a")
 
     async def apply(command: Command, runtime: aj.Runtime, run_id: str, tenant: str) -> None:
         with suppress(*REFUSALS):

@@ -100,7 +100,7 @@ class InTransactions(TransactionTestCase):
     @override_settings(USE_TZ=False, TIME_ZONE="America/Chicago")
     def test_dispatch_without_time_zone_support(self) -> None:
         connections.close_all()  # A connection's time zone is set when it opens.
-        keyed = double.options(idempotency_key="zone", key_expires_in=3600)
+        keyed = double.options(idempotency_key="zone")
         first = keyed.dispatch_sync(1)
         second = keyed.dispatch_sync(1)
         assert (second.id, second.existing) == (first.id, True)

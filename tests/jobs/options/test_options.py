@@ -216,7 +216,7 @@ def test_an_unknown_option_suggests_the_nearest(name: str, nearest: str) -> None
 def test_unknown_option_without_a_close_match_lists_valid_options() -> None:
     message = error_message(zzzzz=1)
     assert message.startswith(
-        "Unknown option 'zzzzz'. Valid options: after, delay, expires_in, idempotency_key, key_expires_in, "
+        "Unknown option 'zzzzz'. Valid options: after, delay, expires_in, idempotency_key, meta, "
     )
 
 

@@ -58,7 +58,7 @@ def render_messages() -> str:
     examples = {
         "defaults": welcome.options(),
         "delayed": welcome.options(delay=1.5, expires_in=60, priority=0, tenant="acme", unique=unique),
-        "scheduled": welcome.options(run_at=PUBLISHED_AT, idempotency_key="ada", key_expires_in=9, on_failed_key="new"),
+        "scheduled": welcome.options(run_at=PUBLISHED_AT, idempotency_key="ada", on_failed_key="new"),
         "with options": welcome.options(retry=retry, timeout=5, retention=600, tags=["new"], meta={"source": "form"}),
     }
     topology = Topology("NAMESPACE")

@@ -122,7 +122,6 @@ async def test_options_match_those_of_a_direct_dispatch(broker: Broker, producer
         trace="link",
         run_at=datetime(2100, 1, 1, microsecond=5, tzinfo=UTC),
         idempotency_key="key",
-        key_expires_in=60,
         on_failed_key="return",
     )
     with aj.tenant("acme"):

@@ -46,21 +46,17 @@ def build_single_run(job: Any, item: str) -> Application:
     return Application(jobs=[job], setup=[dispatch(job, item)], owed={item: []})
 
 
-def build_redelivery(item: str, *, note: str = "", key_expires_in: float | None = None) -> Application:
-    """Return an application whose webhook is delivered again, with `note` in its payload."""
-    first = dispatch(jobs.charge, item, idempotency_key="k", key_expires_in=key_expires_in)
-    second = dispatch(jobs.charge, item, note, idempotency_key="k", key_expires_in=None if note else key_expires_in)
+def build_redelivery(item: str) -> Application:
+    """Return an application whose webhook is delivered again."""
+    deliver = dispatch(jobs.charge, item, idempotency_key="k")
 
     async def redeliver(world: World) -> None:
-        # A dispatch is new work once the key's run was deleted, or has succeeded and the key has expired.
-        if world.count_bookings(item) or world.facts.has_deleted:
+        if world.count_bookings(item) or world.facts.has_deleted:  # A dispatch is new work once its run was deleted.
             return
-        handle = await second(world)
+        await deliver(world)
         world.facts.canceled.clear()
-        if key_expires_in is not None and not handle.existing:
-            world.facts.renewed_run_id = handle.id
 
-    return Application(jobs=[jobs.charge], setup=[first], owed={item: []}, events={"redeliver": redeliver})
+    return Application(jobs=[jobs.charge], setup=[deliver], owed={item: []}, events={"redeliver": redeliver})
 
 
 def build_parent(*children: str) -> Application:
@@ -127,8 +123,6 @@ APPLICATIONS = {
     "timed_out": build_redelivery("a/lost"),
     "unkeyed": build_single_run(jobs.charge, "a"),
     "backoff": build_single_run(jobs.patient, "a/lost"),
-    "expired_key": build_redelivery("a", key_expires_in=1),
-    "expired_key_edited": build_redelivery("a", key_expires_in=1, note="new card"),
     "one_child": build_parent("a"),
     "three_children": build_parent("a", "b", "c"),
     "fallback_paid": build_fallback("a/ok"),

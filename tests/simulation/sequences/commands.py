@@ -147,8 +147,7 @@ class Operator:
     def _record_cancellations(self, world: World, runs: Iterable[Run], *, children: bool = False) -> None:
         facts = world.facts
         for run in runs:
-            # A cancellation withdraws neither a later request under an expired key, nor its own undoing.
-            if run.id < facts.renewed_run_id or (run.state == "canceled" and run.is_superseded):
+            if run.state == "canceled" and run.is_superseded:  # A cancellation doesn't withdraw its own undoing.
                 continue
             is_open = run.state != "succeeded"
             if is_open:

@@ -20,9 +20,9 @@ RUN_ID = re.compile(r"[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}")
 COMPARED_COLUMNS = {
     "actorjobs_runs": """
         id, state, json_remove(payload, '$.note'), attempt > 0, parent, batch, replay_of, replayed_as,
-        work_key, idempotency_key IS NULL, key_expires_at IS NULL, unique_digest, order_key || order_rank,
+        work_key, idempotency_key IS NULL, unique_digest, order_key || order_rank,
         abandoned_on, canceled_with, cancel_requested_at IS NULL, cancel_forced_at IS NULL,
-        key_taken_by, is_overtaken, is_shared
+        is_overtaken, is_shared
     """,
     "actorjobs_steps": "run_id, name, kind, state, role, other_run",
     "actorjobs_waits": "run_id, name, state, awaited_id",

@@ -47,8 +47,6 @@ class Facts:
     has_deleted: bool = False
     has_forced: bool = False
     batch_id: str | None = None
-    renewed_run_id: str = ""
-    """The last run that took an expired idempotency key."""
     labels: dict[str, str] = field(default_factory=dict)
     """A name for each run ID that is the same on every path."""
     violations: set[str] = field(default_factory=set)

@@ -64,7 +64,7 @@ class Transactions(StoreFixtures):
     async def test_failed_group_frees_no_key(self, store: Store) -> None:
         await insert_runs(store, envelope(idempotency_key="taken"))
         for kind, begin in self.transactions(store).items():
-            dead = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key=kind, key_expires_in=3600)
+            dead = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key=kind)
             history = await store.runs.history(dead.id)
             group = [envelope(idempotency_key=kind), envelope(idempotency_key="taken", payload={"n": 2})]
             async with begin() as transaction:

@@ -79,15 +79,6 @@ async def test_run_adopts_only_the_unexpired_messages_for_its_address(
     assert await store.inbox.count_early("acme") == 3
 
 
-async def test_expired_key_addresses_only_an_unfinished_run(store: Store, clock: VirtualClock) -> None:
-    dead = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key="dead", key_expires_in=10)
-    queued = await create_run_in(store, RunState.QUEUED, idempotency_key="queued", key_expires_in=10)
-    assert await store.inbox.find_by_key(RunKey(job=JOB, key="dead")) == dead.id
-    await clock.advance(10)
-    assert await store.inbox.find_by_key(RunKey(job=JOB, key="dead")) is None
-    assert await store.inbox.find_by_key(RunKey(job=JOB, key="queued")) == queued.id
-
-
 async def test_message_wakes_only_a_run_that_waits_for_it(store: Store, clock: VirtualClock) -> None:
     claim = await claim_new_run(store)
     await wait_for(store, claim, messages=["m"])

@@ -108,7 +108,7 @@ async def test_dispatch_is_one_statement_and_at_most_a_notification(postgres_url
             assert await dispatch() == expected("INSERT")
             assert await dispatch(expires_in=60, tags=["a"], tenant="acme") == expected("INSERT")
             # This insert is part of a query that sets and restores the lock timeout.
-            assert await dispatch(idempotency_key="k", key_expires_in=60) == expected("SELECT")
+            assert await dispatch(idempotency_key="k") == expected("SELECT")
         finally:
             await asyncio.to_thread(engine.dispose)
 
@@ -180,7 +180,7 @@ OPTIONS: list[dict[str, Any]] = [
     {"run_at": FUTURE, "delay": 3},
     {"run_at": datetime(2001, 1, 1, tzinfo=UTC)},
     {"run_at": datetime(2001, 1, 1, tzinfo=UTC), "delay": 3},
-    {"idempotency_key": "k", "key_expires_in": 2.5},
+    {"idempotency_key": "k"},
     {"tenant": "acme", "partition_key": "5\x1fa", "priority": 0, "version": 3, "tags": ("a",), "meta": {"b": 1}},
     {"payload": {"text": "100% :id 'é' \\ \n 🙂"}, "constructor_args": {"a": None}, "traceparent": new_traceparent()},
 ]
@@ -200,7 +200,7 @@ async def read_row(store: Store, sent: Envelope) -> dict[str, Any]:
     assert row.pop("insert_seq") is not None
     inserted_at = row.pop("inserted_at")
     assert abs(inserted_at - await store.now()) < timedelta(minutes=10)
-    relative = [name for name in ("available_at", "expires_at", "key_expires_at") if row[name] not in (None, FUTURE)]
+    relative = [name for name in ("available_at", "expires_at") if row[name] not in (None, FUTURE)]
     return row | {name: row[name] - inserted_at for name in relative}
 
 

@@ -62,12 +62,12 @@ async def test_repeated_envelope_resolves_to_its_own_run_before_any_key(store: S
 
 
 async def test_first_dispatch_of_a_group_takes_the_key_of_a_failed_run(store: Store) -> None:
-    failed = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key="k", key_expires_in=60)
+    failed = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key="k")
     first = envelope(idempotency_key="k")
     results = await store.dispatches.insert([first, envelope(idempotency_key="k")])
     assert results == [Accepted(run_id=first.id, existing=False), existing(first.id)]
     row = await read_row(store, failed.id)
-    assert (row.idempotency_key, row.key_expires_at, row.replayed_as) == (None, None, first.id)
+    assert (row.idempotency_key, row.replayed_as) == (None, first.id)
     assert await read_last_event(store, failed.id) == ("key_released", RunState.DEAD_LETTERED, {"to": first.id})
 
 
@@ -79,16 +79,9 @@ async def test_failed_run_with_a_journal_keeps_its_key_unless_a_new_run_is_reque
     await insert_runs(store, envelope(idempotency_key="k", on_failed_key="new"))
 
 
-async def test_run_that_takes_an_expired_key_is_no_successor(store: Store, clock: VirtualClock) -> None:
-    failed = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key="k", key_expires_in=60)
-    await clock.advance(60)
-    await insert_runs(store, envelope(idempotency_key="k"))
-    assert (await store.runs.get(failed.id)).replayed_as is None
-
-
-async def test_rejected_dispatch_restores_the_key_with_its_expiry(store: Store) -> None:
+async def test_rejected_dispatch_restores_the_key(store: Store) -> None:
     rule = Unique(on_conflict="raise")
-    failed = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key="k", key_expires_in=60)
+    failed = await create_run_in(store, RunState.DEAD_LETTERED, idempotency_key="k")
     before = await read_row(store, failed.id), await store.runs.history(failed.id)
     await insert_runs(store, unique(rule))
     await store.dispatches.insert([unique(rule, idempotency_key="k")])

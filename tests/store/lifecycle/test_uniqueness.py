@@ -78,7 +78,7 @@ async def test_expired_run_is_replaced_instead_of_losing_its_key(store: Store, c
 
 async def test_replacement_keeps_the_batch_and_key_but_clears_progress(store: Store, clock: VirtualClock) -> None:
     batch = await store.batches.open(new_id(), "import")
-    holder = unique(Unique(("email",)), batch=batch, is_intermediate=True, idempotency_key="k", key_expires_in=600)
+    holder = unique(Unique(("email",)), batch=batch, is_intermediate=True, idempotency_key="k")
     [first] = await insert_runs(store, holder)
     now = clock.now()
     counters = {"failures": 1, "lost_attempts": 1, "forgiven_losses": 1}
@@ -88,7 +88,7 @@ async def test_replacement_keeps_the_batch_and_key_but_clears_progress(store: St
     await clock.advance(5)
     await store.dispatches.insert([unique(REPLACE, payload=CHANGED, dispatched_by="ann") for _ in range(2)])
     row = await read_row(store, first)
-    for name in ("batch", "is_intermediate", "idempotency_key", "key_expires_at", "fingerprint", "unique_digest"):
+    for name in ("batch", "is_intermediate", "idempotency_key", "fingerprint", "unique_digest"):
         assert getattr(row, name) == getattr(before, name), name
     assert [getattr(row, name) for name in (*counters, *progress)] == [0] * len(counters) + [None] * len(progress)
     assert (row.seq, row.first_inserted_at) == (before.seq + 2, now)

@@ -6,14 +6,11 @@ from typing import Any
 
 import pytest
 
-from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.callback_key import build_callback_key
 from actorjobs._model.durable import EffectKey
 from actorjobs._model.run import Accepted, Outcome, RunState
 from actorjobs._store.recovery.replays import ReplayRefused
 from actorjobs._store.store import Store
-from actorjobs._support.clock import VirtualClock
-from tests.store.conformance.features.uniqueness import unique
 from tests.store.conformance.support import cancel_run, claim_new_run, create_run_in, end, envelope, insert_runs
 from tests.store.databases import Stores
 from tests.store.support import (
@@ -26,7 +23,6 @@ from tests.store.support import (
     write_row,
 )
 
-EXPIRING: dict[str, Any] = {"idempotency_key": "k", "key_expires_in": 60}
 OTHER = {"n": 2}
 
 
@@ -121,54 +117,6 @@ async def test_bulk_replay_never_starts_a_saga_over(store: Store) -> None:
 # --- keys ------------------------------------------------------------------------------------------------------------
 
 
-async def test_dispatch_after_an_expired_success_gets_a_key_that_successors_inherit(
-    store: Store, clock: VirtualClock, caplog: pytest.LogCaptureFixture
-) -> None:
-    first = await create_run_in(store, RunState.SUCCEEDED, **EXPIRING)
-    await clock.advance(60)
-    second = await create_run_in(store, RunState.DEAD_LETTERED, payload=OTHER, **EXPIRING)
-    third = await create_run_in(store, RunState.DEAD_LETTERED, payload=OTHER, **EXPIRING)
-    await clock.advance(60)
-    fourth = await create_run_in(store, RunState.SUCCEEDED, payload=OTHER, **EXPIRING)
-    await clock.advance(60)
-    [fifth] = await insert_runs(store, envelope(**EXPIRING))
-
-    keys = [await read_key(store, run_id) for run_id in (first.id, second.id, third.id, fourth.id, fifth)]
-    assert keys[1] == keys[2] == keys[3]
-    assert len(set(keys)) == 3
-    assert count_warnings(caplog) == 0
-
-
-@pytest.mark.parametrize("is_same_payload", [True, False])
-async def test_expired_key_of_a_failure_stays_only_for_the_same_payload(
-    store: Store, clock: VirtualClock, caplog: pytest.LogCaptureFixture, is_same_payload: bool
-) -> None:
-    first = await create_run_in(store, RunState.DEAD_LETTERED, **EXPIRING)
-    await clock.advance(60)
-    [second] = await insert_runs(store, envelope(payload=first.payload if is_same_payload else OTHER, **EXPIRING))
-    assert (await read_key(store, second) == await read_key(store, first.id)) == is_same_payload
-    assert count_warnings(caplog) == 0
-
-
-async def test_key_of_an_unfinished_run_does_not_expire(store: Store, clock: VirtualClock) -> None:
-    first = await create_run_in(store, RunState.RUNNING, **EXPIRING)
-    await clock.advance(60)
-    same, other = await store.dispatches.insert([envelope(**EXPIRING), envelope(payload=OTHER, **EXPIRING)])
-    assert same == Accepted(run_id=first.id, existing=True)
-    assert "does not expire while its run is unfinished" in str(other)
-
-
-async def test_expired_key_is_still_renewed_after_a_dispatch_that_joined_a_duplicate(
-    store: Store, clock: VirtualClock
-) -> None:
-    first = await create_run_in(store, RunState.SUCCEEDED, **EXPIRING)
-    await clock.advance(60)
-    [duplicate] = await insert_runs(store, unique(Unique()))
-    assert await store.dispatches.insert([unique(Unique(), **EXPIRING)]) == [Accepted(run_id=duplicate, existing=True)]
-    [second] = await insert_runs(store, envelope(**EXPIRING))
-    assert await read_key(store, second) != await read_key(store, first.id)
-
-
 async def test_only_a_different_payload_after_a_failure_logs_a_warning(
     store: Store, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -199,14 +147,6 @@ async def test_replay_of_a_failed_repeat_inherits_its_key(store: Store) -> None:
     repeat = await replay(store, first.id, replay_again=True)
     await cancel_run(store, repeat)
     assert await read_key(store, await replay(store, repeat)) == await read_key(store, repeat)
-
-
-async def test_repeat_and_expiry_are_different_work(store: Store, clock: VirtualClock) -> None:
-    first = await create_run_in(store, RunState.SUCCEEDED, **EXPIRING)
-    await clock.advance(60)
-    repeat = await replay(store, first.id, replay_again=True)
-    [second] = await insert_runs(store, envelope(**EXPIRING))
-    assert await read_key(store, repeat) != await read_key(store, second)
 
 
 async def test_spelling_out_a_default_is_no_edit(

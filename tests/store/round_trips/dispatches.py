@@ -124,15 +124,6 @@ async def dispatch_after_release(trial: Trial, job: Any, **fields: Any) -> None:
     await repeat(trial, build(trial, **fields, job=definition.name, version=definition.version), ids)
 
 
-@operation("succeeded", outcome=Outcome.SUCCEEDED)
-@operation("failed", outcome=Outcome.FAILED)
-async def dispatch_expired_keys(trial: Trial, outcome: Outcome) -> None:
-    claims = await start(trial, build(trial, keyed=True, key_expires_in=0))
-    await finish(trial, claims, outcome, permanent=True)
-    with trial.measure():
-        await insert_runs(trial.store, *build(trial, keyed=True))
-
-
 @operation()
 async def take_over_failed_keys(trial: Trial) -> None:
     store = trial.store

@@ -108,7 +108,7 @@ def create_messages() -> dict[str, Any]:
     examples = {
         "defaults": jobs.Export,
         "delayed": export.options(delay=1.5, expires_in=60, priority=0, tenant="acme", unique=unique),
-        "scheduled": export.options(run_at=jobs.CREATED_AT, idempotency_key="a", key_expires_in=9, on_failed_key="new"),
+        "scheduled": export.options(run_at=jobs.CREATED_AT, idempotency_key="a", on_failed_key="new"),
         "with options": export.options(retry=retry, timeout=5, retention=600, tags=["new"], meta={"source": "form"}),
     }
     trace = {
