@@ -329,7 +329,8 @@ class MemoryRuns:
         describe_override(force=force)
         named = self[run_id]
         descendants = self._find_descendants(named) if children else []
-        if any(child.envelope.unique is not None for child in descendants):
+        has_work = any(child.run.state in CANCELABLE for child in descendants)
+        if has_work and any(child.envelope.unique is not None for child in descendants):
             raise NeedsHarness("canceling a unique child with its parent")
         for target in (named, *descendants):
             self._cancel(target, reason, force=force)

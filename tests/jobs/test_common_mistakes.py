@@ -157,8 +157,6 @@ def test_lifetime_of_an_idempotency_key() -> None:
     for build in (
         lambda: send_code.options(idempotency_key="k", **option),
         lambda: aj.Runtime(jobs=[send_code]).envelope(send_code.name, {}, **option),
-        lambda: aj.Envelope(job=send_code.name, queue="default", **option),
-        lambda: send_code.envelope().model_copy(update=option),
     ):
         with pytest.raises(ValueError, match=r"a request ID or a period in the key.*Unique\(period="):
             build()

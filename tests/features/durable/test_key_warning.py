@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -48,6 +49,14 @@ async def pay_in_branches(ctx: aj.DurableContext) -> None:
     await ctx.gather(branch("first"), branch("second"))
 
 
+@aj.job("keys:executor")
+async def pay_in_executor(ctx: aj.DurableContext) -> None:
+    async def call_provider() -> None:
+        await asyncio.get_running_loop().run_in_executor(None, Provider().headers, ctx)
+
+    await ctx.step("charge", call_provider)
+
+
 @aj.job("keys:isolated_async", isolation="process")
 async def pay_isolated(ctx: aj.DurableContext) -> None:
     await ctx.step("charge", len, Provider().headers(ctx))
@@ -63,7 +72,7 @@ async def plain(ctx: aj.JobContext) -> str:
     return ctx.idempotency_key
 
 
-MISTAKES: list[Any] = [pay, pay_sync, pay_in_branches]
+MISTAKES: list[Any] = [pay, pay_sync, pay_in_branches, pay_in_executor]
 
 
 def warned_jobs(caplog: pytest.LogCaptureFixture) -> list[str]:
