@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
 from actorjobs._admin.audit import suppress_entries
-from actorjobs._admin.bulk import Plan, build_plan, group_failures
+from actorjobs._admin.bulk import Plan, build_plan
 from actorjobs._admin.context import AdminContext
 from actorjobs._admin.filters import authorize_batch, check_string
 from actorjobs._admin.runs import LIST_LIMIT, MAX_PAGE_SIZE, Runs
@@ -456,14 +456,12 @@ class Batches:
         await self._audit.record_start("retry", f"batch {batch_id}", reason=reason, tenant=info.tenant)
         async with AsyncExitStack() as holds:
             run_ids = await self._store.batches.list_failed_runs(await self._resume(batch_id, holds))
-            plan = Plan(where=RunFilter(state=tuple(REOPENABLE)), run_ids=run_ids)
+            plan = Plan(
+                where=RunFilter(state=tuple(REOPENABLE)), run_ids=run_ids, command=f"runs retry --batch {batch_id}"
+            )
             with suppress_entries():
                 result = await self._runs._retry_planned(plan, reason)
-        refusals: list[str] = []
-        for message, (run_id, *others) in group_failures(result.failed, result.notes).items():
-            more = f" and {len(others)} more" if others else ""
-            refusals.append(f"Retrying batch {batch_id} left run {run_id}{more} unchanged: {message}")
-        return [*refusals, *result.notes]
+        return result.notes
 
     async def _resume(self, batch_id: str, holds: AsyncExitStack) -> Sequence[str]:
         """Hold and resume a batch and its unfinished descendants. Return their IDs, innermost first."""

@@ -8,7 +8,7 @@ concurrently are skipped.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, NamedTuple, TypeAlias
@@ -17,6 +17,7 @@ from actorjobs._admin.audit import AuditWriter, describe_criteria, suppress_entr
 from actorjobs._admin.filters import MIN_RATE, Criteria, authorize_listing, build_filter, has_criteria
 from actorjobs._engine.services import Services
 from actorjobs._jobs.policy import Action
+from actorjobs._model.refusals import Refusal, find_refusal
 from actorjobs._model.run import Run, RunFilter, RunState, only_name
 from actorjobs._store.search.filters import Selection
 from actorjobs._store.search.terms import parse_search_terms
@@ -26,6 +27,9 @@ from actorjobs.errors import InvalidOption, PolicyDenied, ValueRejected
 
 GROUP_SIZE = 200
 """The maximum number of runs per transaction."""
+MAX_EXAMPLE_IDS = 3
+MAX_REASONS = 10
+_OTHER_ERRORS = Refusal("It has an error that is not listed above.")
 MAX_REPORTED_FAILURES = 100
 MAX_RATE = 1e9
 MAX_RUNS = 10**15
@@ -66,12 +70,13 @@ class BulkResult:
             a retry, this also counts the children that were included with their parents.
         done: The number of runs that were changed. Always 0 in a dry run.
         skipped: The number of runs that needed no change, changed concurrently, were
-            denied by the policy, or were not deleted because another run needs them.
+            denied by the policy, were not deleted because another run needs them, or were
+            left out so that a backfill repeats each effect once.
         failed: The first 100 failures, as `(run ID, error message)` pairs. They include
             the runs that a retry or replay has refused, such as obsolete runs.
-        notes: Warnings for the operator, as sentences. For example, a dry run of a
-            cancellation counts the dead letters, and a retry counts the dead-lettered
-            children and scheduled runs that it has left.
+        notes: Warnings for the operator, as sentences. They count all failures, and the
+            skips of a backfill, by reason. A dry run of a cancellation also counts the dead
+            letters, and a retry counts the dead-lettered children that it has left.
     """
 
     matched: int
@@ -133,6 +138,8 @@ class Plan:
     """The only runs to process, in this order. Of `where`, only the states then apply."""
     target: str | None = None
     """The description of the runs in the audit log. Defaults to the criteria."""
+    command: str | None = None
+    """The command to suggest with an override, if the caller's own has no such flag."""
     revisits_skipped: bool = False
     """Whether to try skipped runs again at the end, because a later group may free them."""
     list_included: Callable[[Sequence[str]], Awaitable[Mapping[str, str]]] | None = None
@@ -177,15 +184,6 @@ def build_plan(options: BulkOptions, *, possible: Collection[RunState], default:
     return Plan(where=where, **settings)
 
 
-def group_failures(failed: Iterable[tuple[str, str]], notes: Sequence[str]) -> Mapping[str, Sequence[str]]:
-    """Return the IDs of the failed runs by error message, omitting the messages that a note contains."""
-    groups = defaultdict[str, list[str]](list)
-    for run_id, message in failed:
-        if not any(message in note for note in notes):
-            groups[message].append(run_id)
-    return groups
-
-
 def exclude_replayed(plan: Plan) -> Plan:
     """Exclude replayed runs, unless the caller explicitly selected them."""
     # Their replays may already have done the work.
@@ -210,6 +208,43 @@ def _check_options(settings: Mapping[str, Any]) -> None:
 
 
 @dataclass
+class _RefusedRuns:
+    """The runs that a bulk operation has left unchanged for one reason."""
+
+    refusal: Refusal
+    first_message: str
+    count: int = 0
+    example_ids: list[str] = field(default_factory=list[str])
+
+    def add(self, run_id: str) -> None:
+        self.count += 1
+        if len(self.example_ids) < MAX_EXAMPLE_IDS:
+            self.example_ids.append(run_id)
+
+    def describe(self, command: str | None) -> str:
+        first_id = self.example_ids[0]
+        if self.count == 1:  # Its own message has the most specific advice.
+            if self.first_message.startswith(f"Run {first_id} "):
+                return self.first_message
+            return f"{self._summarize(f'run {first_id}')}: {self.first_message}"
+        summary = self._summarize(f"{self.count:,} runs")
+        examples = ", ".join(self.example_ids)
+        if self.count > len(self.example_ids):
+            examples = f"such as {examples}"
+        sentences = [f"{summary} ({examples}), each for this reason: {self.refusal.reason}"]
+        if self.first_message != self.refusal.reason:
+            sentences.append(f"See `runs explain {first_id}`.")
+        flag = self.refusal.override
+        if flag is not None:
+            advice = f"use `{command} --{flag}`" if command else f"repeat the command with --{flag}, or {flag}=True"
+            sentences.append(f"If you have verified that the work is needed, {advice}.")
+        return " ".join(sentences)
+
+    def _summarize(self, runs: str) -> str:
+        return f"Skipped {runs}" if self.refusal.is_skip else f"Left {runs} unchanged"
+
+
+@dataclass
 class _Tally:
     """The action of a bulk operation, and its results so far."""
 
@@ -218,7 +253,8 @@ class _Tally:
     matched: int = 0
     done: int = 0
     skipped: int = 0
-    failures: int = 0
+    refused: dict[Refusal, _RefusedRuns] = field(default_factory=dict[Refusal, _RefusedRuns])
+    refused_count: int = 0
     failed: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
     to_revisit: list[str] = field(default_factory=list[str])
     out_of_turn: set[str] = field(default_factory=set[str])
@@ -227,20 +263,32 @@ class _Tally:
     @property
     def processed(self) -> int:
         """The number of runs that count toward the limit. Refused runs would fill it again in every repetition."""
-        return self.matched - self.failures
+        return self.matched - self.refused_count
 
     def count(self, run_id: str, result: ItemResult) -> None:
         if isinstance(result, Exception):
-            self.failures += 1
-            if len(self.failed) < MAX_REPORTED_FAILURES:
-                self.failed.append((run_id, str(result)))
+            self._count_error(run_id, result)
         elif result:
             self.done += 1
         else:
             self.skipped += 1
 
-    def result(self) -> BulkResult:
-        return BulkResult(matched=self.matched, done=self.done, skipped=self.skipped, failed=tuple(self.failed))
+    def _count_error(self, run_id: str, error: Exception) -> None:
+        self.refused_count += 1
+        refusal = find_refusal(error) or Refusal(str(error))
+        if refusal.is_skip:
+            self.skipped += 1
+        elif len(self.failed) < MAX_REPORTED_FAILURES:
+            self.failed.append((run_id, str(error)))
+        if refusal not in self.refused and find_refusal(error) is None and len(self.refused) >= MAX_REASONS:
+            refusal = _OTHER_ERRORS  # Messages that name their runs never repeat.
+        self.refused.setdefault(refusal, _RefusedRuns(refusal, str(error))).add(run_id)
+
+    def result(self, plan: Plan) -> BulkResult:
+        notes = tuple(runs.describe(plan.command) for runs in self.refused.values())
+        return BulkResult(
+            matched=self.matched, done=self.done, skipped=self.skipped, failed=tuple(self.failed), notes=notes
+        )
 
 
 class Bulk:
@@ -376,7 +424,7 @@ class Bulk:
                 break
             await self._throttle(plan, tally.matched, started, group_started)
         await self._revisit(plan, tally)
-        return tally.result()
+        return tally.result(plan)
 
     async def _split(self, plan: Plan, tally: _Tally, run_ids: Sequence[str]) -> Sequence[Sequence[str]]:
         """Split a group that the included runs would make too large."""

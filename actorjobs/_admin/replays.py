@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from actorjobs._admin.bulk import ItemResult
 from actorjobs._admin.retries import RefusedTicks
+from actorjobs._model.refusals import Refusal
 from actorjobs._model.run import Run, RunState
 from actorjobs._store.recovery.replays import ReplayRefused
 from actorjobs._store.recovery.ticks import ScheduleBusy, get_schedule_name
@@ -54,16 +55,16 @@ class BulkReplay:
             self.ticks.record(results[-1:])
         return results
 
-    async def _find_skips(self, group: Sequence[Run]) -> Mapping[str, str]:
+    async def _find_skips(self, group: Sequence[Run]) -> Mapping[str, Refusal]:
         run_ids = [run.id for run in group if self._is_repeated(run)]
         return await self._store.runs.find_backfill_skips(run_ids, self._selection) if run_ids else {}
 
     def _is_repeated(self, run: Run) -> bool:
         return self._again and run.state is RunState.SUCCEEDED
 
-    async def _replay_one(self, run: Run, skips: Mapping[str, str]) -> ItemResult:
+    async def _replay_one(self, run: Run, skips: Mapping[str, Refusal]) -> ItemResult:
         if run.id in skips:
-            return ReplayRefused(skips[run.id])
+            return skips[run.id].attach(ReplayRefused(skips[run.id].reason))
         try:
             # Another caller may be replaying or retrying the same runs concurrently.
             await self._replay(run.id, again=self._is_repeated(run), only_if=run.state, in_bulk=True)

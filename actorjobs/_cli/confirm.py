@@ -12,7 +12,7 @@ from typing import Any
 import typer
 
 from actorjobs._admin.audit import describe_override
-from actorjobs._admin.bulk import BulkResult, OnProgress, RunChange, group_failures
+from actorjobs._admin.bulk import BulkResult, OnProgress, RunChange
 from actorjobs._admin.operators.bulk_operations import ACTIONS
 from actorjobs._cli.output import print_error, print_json, print_line, print_result, progress_bar
 from actorjobs._cli.selection import Selection
@@ -53,6 +53,8 @@ async def _change_many(
         preview = await change_many(dry_run=True)
         if action == "retry" and (await change_many(has_journal=True, limit=1, dry_run=True)).matched:
             print_error("The count includes any dead-lettered children that made these runs fail.")
+        if action in ("retry", "replay") and preview.matched:
+            print_error(f"Some of the matching runs may be skipped or refused, which only the {action} can determine.")
         if selection.dry_run or not preview.matched:
             return preview
         print_notes(preview.notes)
@@ -125,15 +127,6 @@ def report_result(action: str, result: BulkResult, *, dry_run: bool, as_json: bo
         print_line(f"{action.capitalize()}: {result.done} of {total} done, {result.skipped} skipped, {failed} failed.")
         if action == "delete" and result.skipped:
             print_error("A run is skipped if it has started, or if another run still needs its outcome or its key.")
-        _print_failures(result)
     print_notes(result.notes)
     if result.failed:
         raise typer.Exit(1)
-
-
-def _print_failures(result: BulkResult) -> None:
-    for message, run_ids in group_failures(result.failed, result.notes).items():
-        subject = f"Run {run_ids[0]}" if len(run_ids) == 1 else f"{len(run_ids)} runs, such as {run_ids[0]}"
-        print_error(message if message.startswith(subject) else f"{subject}: {message}")
-    if result.failed and result.matched - result.done - result.skipped > len(result.failed):
-        print_error(f"Only the first {len(result.failed)} failures were recorded.")

@@ -8,6 +8,8 @@ from __future__ import annotations
 from enum import Enum
 from typing import NamedTuple
 
+from actorjobs._model.refusals import Refusal
+
 
 class Reason(Enum):
     """A reason, with its wording. `{}` stands for `Obsolescence.other_run`."""
@@ -60,3 +62,8 @@ class Obsolescence(NamedTuple):
     def describe(self) -> str:
         """Return the reason as a clause."""
         return self.reason.value.format(self.other_run)
+
+    def to_refusal(self) -> Refusal:
+        """Return the reason without the other run's ID."""
+        clause = self.reason.value.replace(", run {},", "").replace("run {}", "another run")
+        return Refusal(f"It is obsolete, because {clause}.", "force" if self.allows_force(in_bulk=True) else None)

@@ -146,7 +146,8 @@ async def test_only_run_again_repeats_succeeded_runs_and_each_effect_once(users:
     operation = await apply(users, "replay", again="true", **selection)
     await finish_all(users)
     assert sent == ["all", "all"]
-    assert ["dispatches it again" in message for message in operation["failed"].values()] == [True]
+    assert ["dispatches it again" in note for note in operation["notes"]] == [True]
+    assert (operation["skipped"], operation["failed"]) == (1, {})
     assert (await finish(users, failed.id)).replayed_as is None
 
 
@@ -174,7 +175,7 @@ async def test_only_the_oldest_selected_tick_is_recovered(users: Users, action: 
     [requeued] = await list_requeued(users)
     assert ids[0] in (requeued, (await runtime.runs.get(requeued)).replay_of)
     page = await read(users, f"/operations/{operation['id']}")
-    assert ("2 ticks had to be left" in page, page.count("does not allow overlap")) == (True, 1)
+    assert ("Left 2 runs unchanged" in page, page.count("does not allow overlap")) == (True, 1)
     assert await read_buttons(users, ids[1]) == ["Cancel"]
 
 

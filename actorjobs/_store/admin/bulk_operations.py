@@ -104,7 +104,8 @@ class OperationStore(Repository):
             text = sanitize_text(reason) or ""
             reasons[run_id] = text[:MAX_REASON_LENGTH]
         counts = {"runs": runs, "processed": processed, "total": total, "skipped": skipped}
-        errors = {"failed": encode(reasons), "notes": encode(list(notes[:MAX_FAILURES])), "error": sanitize_text(error)}
+        stored_notes = [sanitize_text(note) for note in notes[:MAX_FAILURES]]
+        errors = {"failed": encode(reasons), "notes": encode(stored_notes), "error": sanitize_text(error)}
         self._update(connection, operation_id, **counts, **errors, seen_at=now, ended_at=now)
 
     @writes

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from sqlalchemy import Connection
 
+from actorjobs._model.refusals import DESCENDANT, REPEAT, Refusal
 from actorjobs._model.run import RunFilter
 from actorjobs._model.work_key import is_key_of_repeat
 from actorjobs._store.context import StoreContext
@@ -32,7 +33,7 @@ class _Run(RunStatus):
 
 def find_backfill_skips(
     context: StoreContext, connection: Connection, run_ids: Collection[str], selection: Selection
-) -> dict[str, str]:
+) -> dict[str, Refusal]:
     """Return the reason to skip each of these succeeded runs, if there is one, by run ID."""
     family = _fetch_with_ancestors(context, connection, run_ids)
     parent_ids = _list_parents(family.values())
@@ -44,19 +45,13 @@ def find_backfill_skips(
         in_any_state = replace(selection, state=None)  # The replay of an ancestor may not have succeeded yet.
     matching_ids = filter_selected(context, connection, in_any_state, parent_ids)
 
-    skips: dict[str, str] = {}
+    skips: dict[str, Refusal] = {}
     for run_id in family.keys() & run_ids:
         run, *ancestors = follow_links(family, family[run_id], lambda run: run.parent).values()
-        repeated = _find_repeated(ancestors, selected_ids)
         if not selects_replays and _results_from_repeat(run, ancestors, matching_ids):
-            skips[run_id] = (
-                "It was skipped, because it results from an earlier replay with again=True. "
-                "To repeat the replays too, pass replayed=True, or --replayed."
-            )
-        elif repeated is not None:
-            skips[run_id] = (
-                f"It was skipped, because the replay of its ancestor, run {repeated.id}, dispatches it again."
-            )
+            skips[run_id] = REPEAT
+        elif any(ancestor.id in selected_ids or ancestor.was_repeated for ancestor in ancestors):
+            skips[run_id] = DESCENDANT
     return skips
 
 
@@ -70,14 +65,6 @@ def _fetch_with_ancestors(context: StoreContext, connection: Connection, run_ids
 
 def _list_parents(children: Iterable[_Run]) -> set[str]:
     return {run.parent for run in children if run.parent}
-
-
-def _find_repeated(ancestors: Iterable[_Run], selected_ids: Collection[str]) -> _Run | None:
-    """Return the nearest ancestor that this backfill repeats, or that has been repeated before."""
-    for ancestor in ancestors:
-        if ancestor.id in selected_ids or ancestor.was_repeated:
-            return ancestor
-    return None
 
 
 def _results_from_repeat(run: _Run, ancestors: Iterable[_Run], matching_ids: Collection[str]) -> bool:

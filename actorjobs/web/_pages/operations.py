@@ -7,7 +7,6 @@ from typing import Final
 
 from starlette.responses import Response
 
-from actorjobs._admin.bulk import group_failures
 from actorjobs._admin.cancellations import DeadLetters
 from actorjobs._admin.filters import parse_rate
 from actorjobs._admin.operators.bulk_operations import ACTIONS
@@ -82,7 +81,6 @@ async def show_operation(ctx: RequestContext) -> Response:
     return await ctx.render.page(
         "operation.html",
         operation=operation,
-        failures=group_failures(operation.failed.items(), operation.notes),
         can_stop=operation.action in actions.allowed_actions(ctx.user),
     )
 

@@ -140,4 +140,13 @@ def test_refused_ticks_are_reported_once(cli: Cli, failures: Failures) -> None:
 
     asyncio.run(fail_ticks())
     status, _, errors = cli("runs", "retry", "--job", "billing:charge", "--yes")
-    assert (status, "2 ticks had to be left" in errors, errors.count("does not allow overlap")) == (1, True, 1)
+    assert (status, "Left 2 runs unchanged" in errors, errors.count("does not allow overlap")) == (1, True, 1)
+
+
+@pytest.mark.slow
+def test_error_group_is_retried_by_force(cli: Cli, failures: Failures) -> None:
+    group_id = find_groups(cli)["charge"]
+    assert "may be skipped or refused" in cli("errors", "retry", group_id, "--dry-run")[2]
+    status, output, _ = cli("errors", "retry", group_id, "--yes", "--force")
+    assert (status, "2 of 2 runs done" in output) == (0, True)
+    assert cli.json("runs", "show", failures.abandoned)["run"]["state"] == "queued"

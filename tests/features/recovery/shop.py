@@ -135,7 +135,41 @@ async def best_effort(ctx: aj.DurableContext, item: str) -> None:
         await ctx.wait_for(await ctx.dispatch("entry", ledger, item))
 
 
+@job("shop:import")
+async def import_pages(ctx: aj.JobContext, pages: str) -> None:
+    for index in range(ctx.state.get("done", 0), len(pages)):
+        await ctx.write_stream(pages[index])
+        await perform(pages[index])
+        await ctx.checkpoint(done=index + 1)
+
+
+@job("shop:durable-import")
+async def import_durably(ctx: aj.DurableContext, pages: str) -> None:
+    await ctx.step("import", import_pages.__wrapped__, ctx, pages)
+
+
+@job("shop:checkout")
+async def checkout(ctx: aj.DurableContext, address: str, compensates: bool = True) -> None:
+    await ctx.step("charge", perform, "charge")
+    try:
+        await ctx.step("ship", perform, address)
+    except aj.RunCanceled:
+        if compensates:
+            await ctx.compensate("refund", perform, "refund")
+        raise
+
+
+@job("shop:parcel")
+async def parcel(ctx: aj.DurableContext) -> None:
+    address = await ctx.step("address", lambda: "old address" if failing else "new address")
+    await ctx.dispatch("ship", charge.options(delay=60), address)
+    await ctx.step("invoice", perform, "invoice")
+
+
+digest = job("shop:digest", unique=aj.Unique(period=86400))(perform)
+
 JOBS = (
+    *(import_pages, import_durably, checkout, parcel, digest),
     *(charge, post, ledger, account, price, stock, alert, order, statement),
     *(fallback, saga, refunding, notify, plain, reprice, signup, best_effort),
 )

@@ -79,7 +79,7 @@ async def test_backfill_in_parts_repeats_each_effect_once(shop: Shop) -> None:
         result = await shop.runs.replay_many(job="shop:*", again=True, limit=1)
         await shop.work()
     assert sorted(effects) == original
-    assert (result.done, len(result.failed)) == (0, 9)
+    assert (result.done, result.skipped, result.failed) == (0, 9, ())
 
     effects.clear()
     assert (await shop.runs.replay_many(job="shop:*", again=True, replayed=True)).done == 3
@@ -104,7 +104,7 @@ async def test_backfill_skips_a_payload_that_has_a_newer_one(shop: Shop, newer: 
     await shop.work()
     await shop.fail(price.options(delay=60 * (newer == "waiting")).dispatch(1, "new"), "new" * (newer == "failed"))
     effects.clear()
-    [(_, message)] = (await shop.runs.replay_many(job=price.name, again=True)).failed
+    [message] = (await shop.runs.replay_many(job=price.name, again=True)).notes
     await shop.work()
     assert "has a newer payload" in message
     assert sorted(effects) == ["new"] * (newer == "succeeded") + ["other product"]
@@ -130,8 +130,8 @@ async def test_repeated_payload_does_not_make_a_newer_one_obsolete(shop: Shop) -
 async def test_backfill_skips_a_payload_whose_newer_one_was_deleted(shop: Shop) -> None:
     await shop.fail(price.dispatch(1, "old"))
     await shop.runs.delete((await shop.fail(price.dispatch(1, "new"))).id)
-    [(_, reason)] = (await shop.runs.replay_many(everything=True, again=True)).failed
-    assert "a run that was deleted had a newer payload" in reason
+    [reason] = (await shop.runs.replay_many(everything=True, again=True)).notes
+    assert "has a newer payload" in reason
     await shop.work()
     assert effects == ["old", "new"]
 
@@ -160,10 +160,12 @@ async def test_replay_of_a_delayed_payload_never_overwrites_a_newer_one(shop: Sh
     await shop.runtime.queues.pause("default")
     await price.dispatch(1, "new")
     await shop.work(seconds)
-    await old.replay()
+    with pytest.raises(aj.DuplicateRun):
+        await old.replay()
+    await shop.runs.replay(old.id, payload={"product": 1, "item": "corrected"})
     await shop.runtime.queues.resume("default")
     await shop.work(200)
-    assert effects == ["old", "new"]
+    assert effects == ["corrected", "new"]
 
 
 async def test_delayed_replay_of_a_payload_that_never_started_needs_its_job(shop: Shop, every_url: str) -> None:
@@ -171,11 +173,11 @@ async def test_delayed_replay_of_a_payload_that_never_started_needs_its_job(shop
     namespace = (await old.cancel()).namespace
     await shop.work(1)
     await shop.runtime.queues.pause("default")
-    await price.dispatch(1, "new")
     async with aj.Runtime(store=every_url, jobs=[], namespace=namespace, clock=shop.clock).client() as operator:
         with pytest.raises(aj.RunStateConflict, match="could overwrite a newer payload"):
             await operator.runs.replay(old.id)
         await operator.runs.replay(old.id, delay=0)
+    await price.dispatch(1, "new")
     await shop.runtime.queues.resume("default")
     await shop.work(200)
     assert effects == ["old", "new"]

@@ -32,7 +32,7 @@ async def test_ticks_are_recovered_one_at_a_time(shop: Shop, overlap: str, comma
     result = await recover(everything=True)
     assert [run_id for run_id, _ in result.failed] == ids[1:]
     [note] = result.notes
-    assert note.startswith("2 ticks")
+    assert note.startswith("Left 2 runs unchanged")
     assert "`schedules pause sweep`" in note
     with pytest.raises(aj.RunStateConflict, match="does not allow overlap"):
         await getattr(shop.runs, command)(ids[2], force=True)

@@ -54,7 +54,7 @@ async def assert_must_resume(store: Store, run_id: str) -> None:
     for error in (await try_replay(store, run_id), redispatch):
         assert isinstance(error, ReplayRefused)
         assert "`runs retry`" in str(error)
-        assert "a new idempotency key, which repeats the steps" in str(error)
+        assert "some of its steps have taken effect" in str(error)
     assert await store.dispatches.insert([envelope(idempotency_key="k")]) == [Accepted(run_id=run_id, existing=True)]
 
 

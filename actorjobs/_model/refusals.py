@@ -1,0 +1,46 @@
+"""The reasons by which a bulk retry or replay groups the runs that it leaves unchanged."""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple, TypeVar
+
+E = TypeVar("E", bound=Exception)
+
+
+class Refusal(NamedTuple):
+    """The reason for an error, without any detail of one run.
+
+    Attributes:
+        reason: One or more sentences that apply to each run.
+        override: The option of the bulk command that accepts such a run, if any.
+        is_skip: Whether the command leaves such a run by design, so that it is not a failure.
+    """
+
+    reason: str
+    override: Literal["force", "again"] | None = None
+    is_skip: bool = False
+
+    def attach(self, error: E) -> E:
+        """Make this the reason of an error, and return the error."""
+        vars(error)["_refusal"] = self
+        return error
+
+
+def find_refusal(error: Exception) -> Refusal | None:
+    refusal: Refusal | None = vars(error).get("_refusal")
+    return refusal
+
+
+HELD_KEY = Refusal("Another run holds its unique key.")
+NOT_REPEATABLE = Refusal("It has already been replayed.")
+SUCCEEDED = Refusal("It has succeeded.", override="again")
+MUST_RESUME = Refusal("Some of its steps have taken effect. Use `runs retry` to resume it.")
+COMPENSATED = Refusal("It has compensated, so it can only start over, with `runs replay` and its ID.")
+AWAITED_RUN_FAILED = Refusal("A run that it awaited has failed, and must be recovered first.")
+JOURNAL = Refusal("Its journal, or that of a related run, does not allow this command.")
+REPEAT = Refusal(
+    "It results from an earlier replay with again=True. To repeat the replays too, pass replayed=True, or --replayed.",
+    is_skip=True,
+)
+DESCENDANT = Refusal("The replay of its ancestor dispatches it again.", is_skip=True)
+OUTDATED = Refusal("Its key has a newer payload.", is_skip=True)
