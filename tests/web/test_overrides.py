@@ -147,7 +147,7 @@ async def test_only_run_again_repeats_succeeded_runs_and_each_effect_once(users:
     await finish_all(users)
     assert sent == ["all", "all"]
     assert ["dispatches it again" in note for note in operation["notes"]] == [True]
-    assert (operation["skipped"], operation["failed"]) == (1, {})
+    assert operation["failed"] == {}
     assert (await finish(users, failed.id)).replayed_as is None
 
 

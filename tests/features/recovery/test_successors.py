@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import aclosing
 from typing import Any
 
@@ -12,6 +13,7 @@ from actorjobs._model.streams import without_retracted
 from actorjobs.testing.harness import JobHarness
 from tests.features.recovery.shop import (
     Shop,
+    charge,
     checkout,
     digest,
     effects,
@@ -160,3 +162,26 @@ async def test_advice_for_a_handler_without_a_compensation_leaves_one_charge(sho
     await checkout.dispatch("Main Street")
     await shop.recover()
     assert effects == ["charge", "Main Street"]
+
+
+@pytest.mark.parametrize(("while_", "seen"), [("active", [[]]), ("queued", [[], ["write"]])])
+async def test_unique_link_sees_earlier_writes_only_if_running_duplicates_do_not_count(
+    sqlite_url: str, while_: Any, seen: list[list[str]]
+) -> None:
+    @aj.job("links:index", unique=aj.Unique(while_=while_))
+    async def index() -> None:
+        snapshots.append(list(effects))
+        await may_finish.wait()
+
+    effects.clear()
+    snapshots: list[list[str]] = []
+    may_finish = asyncio.Event()
+    clock = aj.VirtualClock()
+    async with aj.Runtime(store=sqlite_url, jobs=[charge, index], clock=clock):
+        await index.dispatch()
+        await clock.settle()
+        await aj.chain(charge.step("write"), index.step()).dispatch()
+        await clock.advance(5)
+        may_finish.set()
+        await clock.advance(5)
+    assert snapshots == seen
