@@ -54,12 +54,14 @@ from actorjobs._store.records import Snoozes
 from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._store.store import Store
 from actorjobs._support.pacing import sleep_until_poll
+from actorjobs._support.text import plural
 from actorjobs._support.validation import Tenant, check_integer
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict, WorkerIncompatible
 
 logger = logging.getLogger("actorjobs.store")
 
 EVENT_POLL_SECONDS: Final = 0.2
+MAX_NAMED_COMMANDS: Final = 5
 
 
 class Batches:
@@ -422,15 +424,15 @@ class Batches:
                 notes += await self._cancel(child_id, reason=reason)
             for group_id in (batch_id, callback_batch_id("then", batch_id)):
                 plan = build_plan({"batch": group_id}, possible=CANCELABLE, default=CANCELABLE)
-                notes += (await cancellations.cancel_planned(plan, reason, spare_shared=True)).notes
+                notes += (await cancellations.cancel_planned(plan, reason, batch_id=batch_id)).notes
         return notes
 
     async def retry(self, batch_id: str, *, reason: str | None = None) -> BatchInfo:
-        """Retry the dead-lettered, canceled and expired runs of a batch.
+        """Retry the dead-lettered and expired runs of a batch, and undo its cancellation.
 
         This includes its callbacks and unfinished nested batches. The batch then
-        continues. A run that `Runs.retry_many` would report as a failure is left
-        unchanged, and a warning is logged.
+        continues. A run that was canceled separately stays canceled, and a run that
+        `Runs.retry_many` would refuse is left unchanged. A warning is logged for both.
 
         Args:
             batch_id: The ID of the batch.
@@ -455,13 +457,15 @@ class Batches:
         reason = check_string(reason, "reason")
         await self._audit.record_start("retry", f"batch {batch_id}", reason=reason, tenant=info.tenant)
         async with AsyncExitStack() as holds:
-            run_ids = await self._store.batches.list_failed_runs(await self._resume(batch_id, holds))
+            batch_ids = await self._resume(batch_id, holds)
+            run_ids = await self._store.batches.list_failed_runs(batch_ids)
             plan = Plan(
                 where=RunFilter(state=tuple(REOPENABLE)), run_ids=run_ids, command=f"runs retry --batch {batch_id}"
             )
             with suppress_entries():
-                result = await self._runs._retry_planned(plan, reason)
-        return result.notes
+                result = await self._runs._retry_planned(plan, reason, batch_ids=set(batch_ids))
+            left = await self._store.batches.list_left_canceled(batch_ids)
+        return [*result.notes, *_describe_left_canceled(left, batch_ids)]
 
     async def _resume(self, batch_id: str, holds: AsyncExitStack) -> Sequence[str]:
         """Hold and resume a batch and its unfinished descendants. Return their IDs, innermost first."""
@@ -472,6 +476,24 @@ class Batches:
             await self._guard.require("retry", "batch", tenant=(await self.get(child_id)).tenant)
             nested += await self._resume(child_id, holds)
         return [*nested, batch_id]
+
+
+def _describe_left_canceled(left: Mapping[str, str | None], batch_ids: Sequence[str]) -> list[str]:
+    """Count the runs that a retry has left canceled, given their batches, and name the commands that restore them."""
+    if not left:
+        return []
+    retried = set(batch_ids)
+    commands: set[str] = set()
+    for run_id, batch in left.items():
+        # The filter selects neither callbacks nor adopted runs.
+        commands.add(f"`runs retry --batch {batch} --state canceled`" if batch in retried else f"`runs retry {run_id}`")
+    named = " and ".join(sorted(commands)[:MAX_NAMED_COMMANDS])
+    if len(commands) > MAX_NAMED_COMMANDS:
+        named += ", and then retry the batch again to see the remaining commands"
+    return [
+        f"The retry did not restore {plural(len(left), 'separately canceled run')}, without which the batch cannot "
+        f"succeed. If you have verified that the work is still needed, use {named}."
+    ]
 
 
 def _build_callback_envelopes(kind: str, callbacks: Callback | Sequence[Callback]) -> Sequence[Envelope]:

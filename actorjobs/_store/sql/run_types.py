@@ -148,6 +148,8 @@ class LockedRun(SummaryRow, LinkedRun):
     claimed_by: str | None
     lost_attempts: int
     cancel_forced_at: datetime | None
+    canceled_with: str | None
+    parent: str | None
     idempotency_key: str | None
     order_key: str | None
 
@@ -176,7 +178,6 @@ class RunRow(LockedRun, KeyedRun):
     traceparent: str | None
     tracestate: str | None
     baggage: str | None
-    parent: str | None
     input_from: str | None
     work_key: str | None
     fingerprint: str | None
@@ -210,7 +211,6 @@ class RunRow(LockedRun, KeyedRun):
     root_traceparent: str | None
     attempt_timeout: float | None
     expires_in: float | None
-    canceled_with: str | None
     costs: str | None
     abandoned_on: str | None
     is_overtaken: bool | None
