@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.bulk import BulkResult, OnProgress
-from actorjobs._admin.runs import Runs
+from actorjobs._admin.runs import Runs, describe_lost_batches
 from actorjobs._admin.schedules import Schedules
 from actorjobs._engine.services import Services
 from actorjobs._model.lifecycle import TERMINAL, WAITING
@@ -69,9 +69,14 @@ class Tenants:
             messages=await self._store.inbox.count_early(tenant),
         )
 
+    async def list_warnings(self, tenant: str) -> tuple[str, ...]:
+        """Return the notes for a preview of `purge`."""
+        return describe_lost_batches(await self._store.batches.count_sharing(tenant), dry_run=True)
+
     async def purge(self, tenant: str, on_progress: OnProgress | None) -> BulkResult:
         """Delete everything except running runs, and return the result for the runs."""
         data = await self.find(tenant)
+        notes = describe_lost_batches(await self._store.batches.count_sharing(tenant), dry_run=False)
         for schedule in data.schedules:
             await self._schedules.delete(schedule, force=True)
         if not data.has_only_runs:
@@ -82,4 +87,5 @@ class Tenants:
         if data.messages:
             messages = plural(await self._store.inbox.delete_early(tenant), "message")
             await self._audit.record_done("delete", f"{messages} of tenant {tenant}", tenant=tenant)
-        return await self._runs.delete_many(tenant=tenant, state=_DELETABLE, on_progress=on_progress)
+        result = await self._runs.delete_many(tenant=tenant, state=_DELETABLE, on_progress=on_progress)
+        return replace(result, notes=(*notes, *result.notes))

@@ -11,7 +11,7 @@ import typer
 from actorjobs._admin.bulk import BulkResult
 from actorjobs._admin.limits import Limits
 from actorjobs._admin.operators.tenants import TenantData
-from actorjobs._cli.confirm import change, confirm, report_result, show_progress
+from actorjobs._cli.confirm import change, confirm, print_notes, report_result, show_progress
 from actorjobs._cli.connection import JsonOption, Yes, with_client, with_creating_client
 from actorjobs._cli.manage.limits import Concurrency, Rate, Reason, parse_limit, print_limits
 from actorjobs._cli.output import print_error, print_json, print_result
@@ -114,9 +114,10 @@ async def purge(
     admin = get_admin(runtime)
     data = await admin.tenants.find(name)
     others = "" if data.has_only_runs else _describe_other_records(data)
-    result = BulkResult(matched=data.runs)
+    result = BulkResult(matched=data.runs, notes=await admin.tenants.list_warnings(name))
     if not dry_run:
         if not yes:
+            print_notes(result.notes)
             runs = plural(data.runs, "run")
             confirm(f"Delete {runs}, {others}?" if others else f"Delete {runs}?", abort=True)
         with show_progress("delete", as_json) as on_progress:

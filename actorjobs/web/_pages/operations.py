@@ -46,6 +46,7 @@ async def confirm_or_start_operation(ctx: RequestContext) -> Response:
         has_state=get_term(query, "state") is not None,
         run_count=preview.matched,
         dead_letters=dead_letters,
+        notes=preview.notes if action.name == "delete" else (),
         sparing_search=actions.spare_dead_letters(query, action.criteria["state"]),
         at=at or "",
     )
