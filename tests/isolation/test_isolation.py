@@ -25,6 +25,7 @@ from actorjobs._isolation.messages import ProtocolError
 from actorjobs._isolation.parent import pool as process_pool
 from actorjobs._isolation.parent import process
 from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._model.run import RunFilter
 from actorjobs._store.sql.database import LockTimeout
 from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime
@@ -205,6 +206,8 @@ async def test_dispatches_go_through_the_worker(make_runtime: MakeRuntime) -> No
         assert (unlinked.parent, unlinked.tenant, unlinked.trace_id) == (handle.id, "acme", parent.trace_id)
         assert result["duplicate"] == [result["unlinked"], True]
         assert (result["result"], result["run"], result["canceled"]) == ("linked", handle.id, "canceled")
+        [distant] = await runtime.runs.list(state="canceled")
+        assert await runtime.store.runs.list_canceled_with_source(RunFilter(parent=handle.id)) == [distant.id]
         assert result["replay"] == linked.id
         kinds = [error.partition(":")[0] for error in result["errors"]]
         assert kinds == ["IdempotencyConflict", "UnknownQueue", "InvalidOption", "RunNotFound", "ResultTimeout"]

@@ -113,6 +113,12 @@ async def test_only_a_forced_deletion_continues_a_batch(users: Users, force: boo
     await finish(users, member.id)
     flags = await read_flags(users, f"/runs/{member.id}")
     assert (flags["Delete this run?"], flags["Delete and continue batch?"]) == ([], ["force"])
+    for prefix in ("", "/api/v1"):
+        refusal = await users.request("POST", f"{prefix}/runs/{member.id}/delete", {})
+        assert (refusal.status_code, f"batches cancel {batch.id}" in refusal.text) == (409, True)
+    assert "can keep 1 batch from ever succeeding" in await read(users, "/runs/bulk", action="delete", id=member.id)
+    if not force:
+        await users.shop.post(f"/batches/{batch.id}/cancel")
     await users.shop.post(f"/runs/{member.id}/delete", force=force)
 
     async def has_finished() -> bool:

@@ -56,6 +56,17 @@ async def test_purge_deletes_the_records_of_one_tenant_without_callbacks(runtime
     assert entries >= {("1 batch of tenant acme", "acme"), ("1 message of tenant acme", "acme")}
 
 
+async def test_purge_counts_the_batches_of_others_that_it_ends(runtime: aj.Runtime) -> None:
+    tenants = get_admin(runtime).tenants
+    assert await tenants.list_warnings("acme") == ()
+    async with runtime.batch("all tenants") as batch:
+        await batch.dispatch(report.options(tenant="acme"))
+    [preview] = await tenants.list_warnings("acme")
+    [note] = (await tenants.purge("acme", None)).notes
+    assert "can keep 1 batch from ever succeeding" in preview
+    assert "keeps 1 batch from ever succeeding" in note
+
+
 @pytest.mark.parametrize("record", [{"schedules": ["daily"]}, {"batches": 1}, {"shared_runs": 1}, {"messages": 1}])
 def test_every_other_record_is_more_than_runs(record: dict[str, Any]) -> None:
     assert replace(NOTHING, runs=1).has_only_runs

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
 import pytest
 from pydantic import BaseModel
@@ -57,6 +58,44 @@ def test_burst_worker_runs_dependents_and_batches_can_be_managed(shell: Shell, c
     assert canceled["state"] == "failed"
     assert cli.json("batches", "retry", batch)[0]["state"] == "running"
     assert cli("batches", "show", "nonsense")[0] == 1
+
+
+async def cancel_separately() -> tuple[str, list[str]]:
+    """Cancel a member, a nested batch's member, and an adopted run. Return the batch's ID and theirs."""
+    async with aj.Runtime().client() as runtime:
+        keyed = welcome.options(idempotency_key="eve")
+        handles = [await keyed.dispatch(Mail(email="eve"))]
+        async with runtime.batch("import") as batch, batch.batch("part") as inner:
+            await batch.dispatch(keyed, Mail(email="eve"))
+            handles += [await group.dispatch(welcome, Mail(email="ada")) for group in (batch, inner)]
+        for handle in handles:
+            await handle.cancel()
+        return batch.id, [handle.id for handle in handles]
+
+
+def find_commands(message: str) -> list[list[str]]:
+    return [command.split() for command in re.findall("`([^`]+)`", message)]
+
+
+def test_retry_names_the_commands_that_restore_separately_canceled_runs(cli: Cli, empty_store: None) -> None:
+    batch, _ = asyncio.run(cancel_separately())
+    status, _, note = cli("batches", "retry", batch)
+    assert (status, cli.json("runs", "count")["canceled"]) == (0, 3)
+    assert "3 separately canceled runs" in note
+    for command in find_commands(note):
+        assert cli(*command, "--yes")[0] == 0
+    assert cli.json("runs", "count")["queued"] == 3
+
+
+@pytest.mark.parametrize("choice", ["force", "cancel"])
+def test_refused_deletion_names_two_ways_out(cli: Cli, empty_store: None, choice: str) -> None:
+    _, [*_, run_id] = asyncio.run(cancel_separately())
+    status, _, error = cli("runs", "delete", run_id)
+    assert status == 1
+    force, cancel = find_commands(error)
+    for command in [force] if choice == "force" else [cancel, ["runs", "delete", run_id]]:
+        assert cli(*command)[0] == 0
+    assert cli.json("runs", "count")["canceled"] == 2
 
 
 async def create_many_batches() -> None:

@@ -117,6 +117,21 @@ async def plain() -> None:
     await perform("finish")
 
 
+@job("shop:billing")
+async def billing(mode: str = "") -> None:
+    """Dispatch a keyed charge, and a keyed receipt that waits for it."""
+    payment = await charge.options(
+        idempotency_key="payment",
+        delay=20,
+        expires_in=1 if mode == "expire" and failing else None,
+        on_failed_key="new" if mode == "new" else None,
+    ).dispatch("payment")
+    await charge.options(idempotency_key="receipt", after=payment).dispatch("receipt")
+    if mode == "cancel" and failing:
+        await payment.cancel()
+    check("billing")
+
+
 @job("shop:reprice")
 async def reprice(ctx: aj.DurableContext, item: str, delay: float = 0) -> None:
     await ctx.wait_for(await ctx.dispatch("price", price.options(delay=delay), 1, item))
@@ -171,7 +186,7 @@ digest = job("shop:digest", unique=aj.Unique(period=86400))(perform)
 JOBS = (
     *(import_pages, import_durably, checkout, parcel, digest),
     *(charge, post, ledger, account, price, stock, alert, order, statement),
-    *(fallback, saga, refunding, notify, plain, reprice, signup, best_effort),
+    *(fallback, saga, refunding, notify, plain, billing, reprice, signup, best_effort),
 )
 
 

@@ -41,7 +41,7 @@ async def test_canceled_dead_letter_is_not_recovered(shop: Shop, command: str) -
     await shop.recover()
     assert effects == ["b"]
 
-    await shop.runtime.batches.retry(batch.id)
+    await (shop.runtime.batches.retry(batch.id) if command == "batch" else shop.runs.retry(handle.id))
     await shop.work()
     assert effects == ["b", "a", "ship"]
 

@@ -27,8 +27,7 @@ async def start_order(shop: Shop, *, failing_item: str = "a") -> aj.RunHandle[An
     return await shop.fail(charge.options(after=outer).dispatch("report"))
 
 
-@pytest.mark.parametrize("item", ["a", "ship"])
-@pytest.mark.parametrize("in_bulk", [False, True])
+@pytest.mark.parametrize(("item", "in_bulk"), [("a", True), ("ship", False), ("ship", True)])
 async def test_deleted_failure_cancels_the_runs_that_wait_for_its_batch(shop: Shop, item: str, in_bulk: bool) -> None:
     report = await start_order(shop, failing_item=item)
     await (shop.runs.delete_many(state="dead_lettered") if in_bulk else shop.runs.delete((await shop.find(item)).id))
@@ -39,6 +38,81 @@ async def test_deleted_failure_cancels_the_runs_that_wait_for_its_batch(shop: Sh
     assert await shop.state(report) == "canceled"
     assert "ship" not in effects
     assert "report" not in effects
+
+
+@pytest.mark.parametrize("kind", ["dead letter", "waiting", "adopted"])
+async def test_member_is_not_deleted_by_id_while_its_batch_can_succeed(shop: Shop, kind: str) -> None:
+    member = charge.options(idempotency_key="a", delay=0 if kind == "dead letter" else 60)
+    if kind == "adopted":
+        await member.dispatch("a")
+    async with shop.runtime.batch("order", then=charge.envelope("ship")) as batch:
+        handle = await shop.fail(batch.dispatch(member, "a"), "a")
+    await shop.work()
+    with pytest.raises(aj.RunStateConflict, match=f"`runs delete {handle.id} --force`.*`batches cancel {batch.id}`"):
+        await shop.runs.delete(handle.id)
+    await shop.runtime.batches.retry(batch.id)
+    await shop.work(60)
+    assert effects == ["a", "ship"]
+
+
+async def test_member_is_deleted_once_the_outermost_batch_is_canceled(shop: Shop) -> None:
+    report = await start_order(shop)
+    member = await shop.find("a")
+    [outer] = await shop.runtime.batches.list(name="orders")
+    with pytest.raises(aj.RunStateConflict, match=f"use `batches cancel {outer.id}`, and then delete"):
+        await shop.runs.delete(member.id)
+    await shop.runtime.batches.cancel(outer.id)
+    await shop.runs.delete(member.id)
+    await shop.work()
+    assert (effects, await shop.state(report)) == (["b"], "canceled")
+
+
+async def test_runs_that_no_batch_needs_are_deleted_by_id(shop: Shop) -> None:
+    failing.update("abc")
+    async with shop.runtime.batch("order") as batch:
+        superseded, _, last, succeeded = [await batch.dispatch(charge, item) for item in "abcd"]
+    await shop.work()
+    await superseded.replay()
+    await shop.runs.delete(superseded.id)
+    await shop.runs.delete(succeeded.id)
+    await shop.runs.delete_many(payload={"item": "b"})
+    await shop.runs.delete(last.id)  # The batch is already lost.
+    assert [run.payload["item"] for run in await shop.runs.list()] == ["a"]
+
+
+async def test_bulk_deletion_counts_the_batches_that_it_ends(shop: Shop) -> None:
+    await start_order(shop)
+    async with shop.runtime.batch("unaffected") as batch:
+        await batch.dispatch(charge, "c")
+    await shop.work()
+    assert (await shop.runs.delete_many(state="succeeded", dry_run=True)).notes == ()
+    assert (await shop.runs.delete_many(state="succeeded")).notes == ()
+    [note] = (await shop.runs.delete_many(everything=True, dry_run=True)).notes
+    assert "can keep 2 batches from ever succeeding" in note
+    [note] = (await shop.runs.delete_many(everything=True)).notes
+    assert "keeps 2 batches from ever succeeding" in note
+
+
+@pytest.mark.parametrize("command", ["leave", "cancel", "retry"])
+async def test_failed_alert_does_not_keep_a_recovered_batch_failed(shop: Shop, command: str) -> None:
+    failing.update(("a", "alert"))
+    async with shop.runtime.batch("order", catch=charge.envelope("alert"), finally_=charge.envelope("end")) as batch:
+        member = await batch.dispatch(charge, "a")
+    await shop.fail(charge.options(after=batch).dispatch("report"))
+    alert = await shop.find("alert")
+    if command == "cancel":
+        await shop.runs.cancel(alert.id)
+    await shop.runs.retry(member.id)
+    await shop.work()
+    assert effects == ["end", "a", "end", "report"]
+    if command == "retry":
+        await shop.runtime.queues.pause("default")
+        await shop.work()
+        await shop.runs.retry(alert.id)
+        await shop.runtime.store.retention.purge({aj.RunState.SUCCEEDED: 1}, 100)
+        await shop.runtime.queues.resume("default")
+        await shop.work()
+        assert effects[4:] == ["alert"]
 
 
 async def test_forced_deletion_continues_the_batch(shop: Shop) -> None:

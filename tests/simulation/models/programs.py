@@ -282,15 +282,9 @@ class Writer:
         )
         if batch is None or any(isinstance(member, Batch) or self._may_be_obsolete(member) for member in batch.members):
             return None
-        failed = [
-            member.last
-            for member in batch.members
-            if isinstance(member, Run) and member.last.state in ("failed", "canceled")
-        ]
-        if not failed:
+        if not any(member.has_failed for member in batch.members):
             return None
-        for run in failed:
-            self.reference.retry(run)
+        self.reference.retry_batch(batch)
         return f"{self._maybe_fix(choice)}await r.batches.retry({batch.label}.id)"
 
     # --- time --------------------------------------------------------------------------------------------------------

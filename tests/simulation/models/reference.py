@@ -38,6 +38,7 @@ class Run:
     successor: Run | None = None
     tries: int = 0
     state: State = "due"
+    canceled_with: Run | Batch | Literal["expiry"] | None = None
 
     def __post_init__(self) -> None:
         self.state = "blocked" if self.after else "due"
@@ -143,11 +144,12 @@ class Reference:
 
     # --- operator actions --------------------------------------------------------------------------------------------
 
-    def cancel(self, run: Run) -> None:
+    def cancel(self, run: Run, source: Run | Batch | Literal["expiry"] | None = None) -> None:
         run.state = "canceled"
+        run.canceled_with = source
         for other in self.runs:
             if other.state == "blocked" and run in (item.last for item in other.after if isinstance(item, Run)):
-                self.cancel(other)
+                self.cancel(other, run)
 
     def cancel_batch(self, batch: Batch) -> None:
         if not batch.is_finished:
@@ -157,12 +159,14 @@ class Reference:
                 self.cancel_batch(member)
             # A run that existed before the batch continues.
             elif member.state != "joined" and member.last.state in ("due", "blocked", "failed"):
-                self.cancel(member.last)
+                self.cancel(member.last, batch)
+            elif member.state == "canceled" and isinstance(member.canceled_with, Run):
+                member.canceled_with = batch
         if "then" in batch.called and batch.called["then"].state == "due":
-            self.cancel(batch.called["then"])
+            self.cancel(batch.called["then"], batch)
         for other in self.runs:
             if other.state == "blocked" and batch in other.after:
-                self.cancel(other)
+                self.cancel(other, batch)
 
     def replace(self, old: Run, new: Run) -> None:
         """Apply a replay, or a dispatch with the idempotency key of a failed run."""
@@ -177,6 +181,14 @@ class Reference:
         if not all(dependency.is_done for dependency in run.after):
             run.state = "blocked"
         self._reopen(run)
+
+    def retry_batch(self, batch: Batch) -> None:
+        """Retry the members of a batch without nested batches, except those that were canceled separately."""
+        sources: list[object] = [batch, "expiry"]
+        for run in [member.last for member in batch.members if isinstance(member, Run)]:
+            if run.state == "failed" or (run.state == "canceled" and run.canceled_with in sources):
+                sources.append(run)
+                self.retry(run)
 
     def _reopen(self, member: Run | Batch) -> None:
         """Reopen the batches that contain `member`, a run that it superseded, or one of their dependents."""
@@ -233,7 +245,7 @@ class Reference:
 
     def _step(self, run: Run) -> bool:
         if run.state in ("blocked", "due") and run.expires is not None and run.expires <= self.now and not run.tries:
-            self.cancel(run)
+            self.cancel(run, "expiry")
             return True
         if run.state == "blocked" and all(dependency.is_done for dependency in run.after):
             run.state = "due"
