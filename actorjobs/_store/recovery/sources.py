@@ -68,7 +68,7 @@ def _find_requested_sources(
 ) -> dict[str, str | None]:
     if origin.with_parent:
         return {run.id: run.parent for run in rows}
-    sources = dict.fromkeys((run.id for run in rows), origin.canceled_with)
+    sources: dict[str, str | None] = dict.fromkeys((run.id for run in rows), origin.canceled_with)
     if origin.canceled_with is None and origin.handler_id is not None:
         children = {run.id: run.parent for run in rows if run.parent}
         work = _fetch_work_keys(context, connection, [origin.handler_id, *children.values()])
@@ -107,7 +107,7 @@ def _is_withdrawn(child: _Run, found: Mapping[str, _Run]) -> bool:
     for _ in found:  # Corrupt rows can form a cycle.
         if run.state != RunState.CANCELED or run.canceled_with == child.parent:
             return False
-        if run.canceled_with not in found:
+        if run.canceled_with is None or run.canceled_with not in found:
             break
         run = found[run.canceled_with]
     return True
