@@ -38,6 +38,7 @@ MUST_RESUME = Refusal("Some of its steps have taken effect. Use `runs retry` to 
 COMPENSATED = Refusal("It has compensated, so it can only start over, with `runs replay` and its ID.")
 AWAITED_RUN_FAILED = Refusal("A run that it awaited has failed, and must be recovered first.")
 JOURNAL = Refusal("Its journal, or that of a related run, does not allow this command.")
+NEEDS_JOB = Refusal("It could overwrite a newer payload, unless you pass --app or register its job.")
 REPEAT = Refusal(
     "It results from an earlier replay with again=True. To repeat the replays too, pass replayed=True, or --replayed.",
     is_skip=True,

@@ -23,7 +23,7 @@ from actorjobs._store.limits.budgets import Demand, measure_demand
 from actorjobs._store.limits.keys import KeyLocks, KeyRow, LockedKeys, load_limiters
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads
-from actorjobs._store.limits.positions import OrderStatus, is_holding, is_overtaken
+from actorjobs._store.limits.positions import OrderStatus, is_overtaken
 from actorjobs._store.reports import LimitSetting, LimitUsage
 from actorjobs._store.schema.columns import Values, from_micros
 from actorjobs._store.schema.connections import TextConnection
@@ -33,6 +33,7 @@ from actorjobs._store.schema.tables import (
     WAITING_SQL,
     Conditions,
     as_indexed,
+    is_holding,
     limit_keys,
     limit_settings,
     runs,

@@ -1,8 +1,8 @@
 """Compare the runs of a "keep the latest" key, which have the same `latest_key`.
 
-A payload is newer than another if it has a later position. A replay inherits the position
-of the run that it repeats, so its payload is as old as that run's. Only an edit of a
-succeeded run's payload is new.
+A payload is newer than another if it has a later position (`build_position`). A retry keeps
+the position, and a replay inherits it, so neither makes a payload newer. Only an edit of
+a succeeded run's payload is new.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, FromClause, Select, func, select, tuple_
+from sqlalchemy import ColumnElement, Connection, Select, select, tuple_
 
 from actorjobs._store.context import StoreContext
+from actorjobs._store.limits.positions import POSITION, build_position
 from actorjobs._store.schema.bulk import fetch_among, update_all
 from actorjobs._store.schema.columns import force_index
 from actorjobs._store.schema.tables import runs
@@ -23,21 +24,12 @@ from actorjobs._store.sql.run_types import RunId
 _newer = runs.alias("newer_runs")
 
 
-def _build_position(table: FromClause) -> dict[str, ColumnElement[Any]]:
-    """Build a run's position. Unlike in `Ordered` keys, a run that never became due counts from its dispatch."""
-    return {
-        "order_at": func.coalesce(table.c.order_at, table.c.inserted_at),
-        "order_inserted_at": func.coalesce(table.c.order_inserted_at, table.c.inserted_at),
-        "insert_seq": table.c.insert_seq,
-    }
-
-
 def _select_newer(condition: ColumnElement[bool]) -> Select[Any, Any]:
     """Select the ID of each run, and that of the last run with a newer payload that meets a condition."""
     newer = select(_newer.c.id).where(
         _newer.c.latest_key == runs.c.latest_key,
         _newer.c.namespace == runs.c.namespace,
-        tuple_(*_build_position(_newer).values()) > tuple_(*_build_position(runs).values()),
+        tuple_(*build_position(_newer).values()) > tuple_(*POSITION.values()),
         condition,
     )
     last = force_index(newer.order_by(_newer.c.inserted_at.desc()).limit(1), _newer, "actorjobs_runs_latest")
@@ -57,7 +49,7 @@ class _Payload(RunId):
         return self.order_at, self.order_inserted_at, self.insert_seq
 
 
-_PAYLOADS = _Payload.select(runs, **_build_position(runs)).where(runs.c.latest_key.is_not(None))
+_PAYLOADS = _Payload.select(runs, **POSITION).where(runs.c.latest_key.is_not(None))
 _STARTED_PAYLOADS = _PAYLOADS.where(runs.c.attempt > 0)
 _NEWER_STARTED = _select_newer(_newer.c.attempt > 0)
 _NEWER_STARTED_OR_WAITING = _select_newer((_newer.c.attempt > 0) | _newer.c.finished_at.is_(None))

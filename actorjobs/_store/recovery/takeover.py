@@ -11,7 +11,6 @@ from actorjobs._model.durable import MessageState
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.batches import reopen_batches, transfer_batches
 from actorjobs._store.dependencies.successors import follow_successors, substitute, transfer_schedules
-from actorjobs._store.limits.order_keys import OrderKeys
 from actorjobs._store.limits.positions import pass_positions
 from actorjobs._store.recovery.reopening import restore_dependents
 from actorjobs._store.schema.bulk import replace_values, update_runs
@@ -66,8 +65,7 @@ def _pass_positions(
         if inserted[new_id].replay_of or old.is_order_holder:
             ordered.append((old, new_id))
     if ordered:
-        pass_positions(connection, ordered, context.now(connection))
-        OrderKeys(context).assign_pinned(connection, [new_id for _, new_id in ordered])
+        pass_positions(context, connection, ordered)
 
 
 def transfer_relations(

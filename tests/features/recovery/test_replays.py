@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 import pytest
 
 import actorjobs as aj
@@ -11,6 +13,7 @@ from tests.features.recovery.shop import (
     effects,
     keys,
     order,
+    post,
     price,
 )
 
@@ -181,3 +184,41 @@ async def test_delayed_replay_of_a_payload_that_never_started_needs_its_job(shop
     await shop.runtime.queues.resume("default")
     await shop.work(200)
     assert effects == ["old", "new"]
+
+
+@pytest.mark.parametrize("seconds", [0, 100], ids=["before it was due", "after it was due"])
+@pytest.mark.parametrize("command", ["retry", "replay"])
+async def test_retried_payload_stays_older_than_a_later_dispatch(shop: Shop, command: str, seconds: int) -> None:
+    old = await price.options(delay=80).dispatch(1, "old")
+    await old.cancel()
+    await shop.work(1)
+    new = await price.options(delay=10).dispatch(1, "new")
+    await new.cancel()
+    await shop.work(seconds)
+    await shop.runs.retry(old.id)
+    if command == "retry":  # The older run holds the unique key until it starts.
+        await shop.work(100)
+    await getattr(shop.runs, command)(new.id)
+    await shop.work(100)
+    assert effects == ["old", "new"]
+
+
+@pytest.mark.parametrize("command", ["retry", "replay", "reschedule"])
+async def test_ordered_run_that_was_never_due_blocks_no_later_run(shop: Shop, command: str) -> None:
+    first = await post.options(delay=80).dispatch("delayed")
+    if command == "reschedule":
+        await shop.runs.reschedule(first.id, shop.clock.now() + timedelta(seconds=90))
+    else:
+        await first.cancel()
+        await getattr(shop.runs, command)(first.id)
+    await post.dispatch("immediate")
+    await shop.work(100)
+    assert effects == ["immediate", "delayed"]
+
+
+async def test_dependent_follows_a_replay_in_its_own_transaction(shop: Shop) -> None:
+    payment = await shop.fail(charge.dispatch("a"), "a")
+    replay = await shop.runtime.store.runs.envelope(payment.id)
+    await shop.runtime.dispatch_many([replay, charge.options(after=payment).envelope("ship")])
+    await shop.work()
+    assert effects == ["a", "ship"]
