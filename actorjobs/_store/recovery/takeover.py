@@ -19,15 +19,18 @@ from actorjobs._store.schema.tables import messages, runs
 from actorjobs._store.sql.run_types import LinkedRun, RunId
 
 
-def take_over(context: StoreContext, connection: Connection, successors: Sequence[tuple[str, str]]) -> None:
+def take_over(context: StoreContext, connection: Connection, successors: Sequence[tuple[str, str]]) -> dict[str, str]:
     """Link finished runs to the new runs that repeat them.
 
     `successors` contains `(old ID, new ID)` pairs. If the old run did not succeed, the
     new run also takes over its batches, its dependents, and the messages it has not
     received.
+
+    Returns:
+        The ID of the new run, by the ID of each run that it has superseded.
     """
     if not successors:
-        return
+        return {}
     new_ids = dict(successors)
     holders = follow_successors(context, connection, new_ids, lock=True)
     transfer_schedules(context, connection, new_ids)
@@ -51,6 +54,7 @@ def take_over(context: StoreContext, connection: Connection, successors: Sequenc
     replace_values(connection, messages.c.recipient_id, moved, state=MessageState.PENDING.value)
     transfer_batches(context, connection, moved)
     transfer_relations(context, connection, pairs)
+    return moved
 
 
 def _pass_positions(
