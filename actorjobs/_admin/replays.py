@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from actorjobs._admin.bulk import ItemResult
 from actorjobs._admin.retries import RefusedTicks
+from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._model.refusals import Refusal
 from actorjobs._model.run import Run, RunState
 from actorjobs._store.recovery.replays import ReplayRefused
@@ -17,6 +19,13 @@ from actorjobs._support.sequences import batched
 from actorjobs.errors import ActorJobsError, PolicyDenied, RunNotFound, RunStateConflict, StoreUnavailable
 
 MAX_CONCURRENT_REPLAYS = 50
+
+
+class Replay(NamedTuple):
+    """The new run that replays one run, and the warnings for the operator."""
+
+    handle: RunHandle[Any]
+    notes: tuple[str, ...]
 
 
 class BulkReplay:

@@ -14,9 +14,9 @@ import typer
 from actorjobs._admin.audit import describe_override
 from actorjobs._admin.bulk import BulkResult, OnProgress, RunChange
 from actorjobs._admin.operators.bulk_operations import ACTIONS
+from actorjobs._admin.replays import Replay
 from actorjobs._cli.output import print_error, print_json, print_line, print_result, progress_bar
 from actorjobs._cli.selection import Selection
-from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._model.run import Run, RunState, describe_state
 from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._support.text import plural
@@ -34,9 +34,9 @@ async def change(runtime: Runtime, action: str, selection: Selection, as_json: b
     if changed is None:
         print_result({"deleted": run_id}, f"Deleted run {run_id}.", as_json)
         return
-    if isinstance(changed, RunHandle):
-        changed = await changed.run()
-    run, children, notes = changed if isinstance(changed, RunChange) else RunChange(changed)
+    if isinstance(changed, Replay):
+        changed = RunChange(await changed.handle.run(), notes=changed.notes)
+    run, children, notes = changed
     may_compensate = _allows_compensation(action, options) and bool(await runtime.runs.steps(run.id))
     [run] = (await get_admin(runtime).reports.redactors()).redact_runs([run])
     _print_change(action, run, as_json, may_compensate=may_compensate)

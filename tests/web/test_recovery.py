@@ -248,3 +248,26 @@ async def test_notes_are_shown_only_on_the_page_of_their_run(users: Users, failu
     assert "Undo their effects yourself" in await read(users, f"/runs/{failures.quote}", notes=notes)
     assert "Undo their effects yourself" not in await read(users, f"/runs/{failures.saga}", notes=notes)
     assert "Call us" not in await read(users, f"/runs/{failures.quote}", notes="Call us")
+
+
+async def test_dashboard_without_the_jobs_says_what_it_could_not_check(every_url: str, failures: Failures) -> None:
+    runtime = aj.Runtime(store=every_url)
+    async with runtime.client():
+        users = Users(runtime)
+        replay = (await users.request("POST", f"/api/v1/runs/{failures.invalid}/replay", {})).json()
+        [unserved] = replay["notes"]
+        assert "queue 'default'" in unserved
+        changed = await users.request("POST", f"/api/v1/runs/{replay['id']}/reschedule", {"at": "1h"})
+        [unchecked] = changed.json()["notes"]
+        assert "--app" in unchecked
+        assert (await apply(users, "reschedule", id=[replay["id"]], at="2h"))["notes"] == [unchecked]
+        location = (await users.shop.post(f"/runs/{replay['id']}/reschedule", at="3h")).headers["location"]
+        assert unchecked in await read(users, f"/runs/{replay['id']}", notes=location.partition("?notes=")[2])
+
+
+@pytest.mark.parametrize("action", ["replay", "edit"])
+async def test_page_of_a_replay_names_a_queue_without_a_worker(users: Users, failures: Failures, action: str) -> None:
+    form = {"payload": '{"amount": 10}', "payload.amount": "10"}
+    location = (await users.shop.post(f"/runs/{failures.invalid}/{action}", **form)).headers["location"]
+    path, _, notes = location.removeprefix("/ops/jobs").partition("?notes=")
+    assert "so its runs will wait" in await read(users, path, notes=notes)

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from actorjobs._admin.audit import AuditWriter
+from actorjobs._admin.replays import Replay
 from actorjobs._admin.runs import Runs
 from actorjobs._engine.services import Services
 from actorjobs._jobs.dispatch.request import RunHandle
@@ -69,10 +70,10 @@ class AuditedDispatcher:
             await self._audit.record_start("dispatch duplicate", f"run {handles[0].id} of {job}", tenant=tenant)
         return handles
 
-    async def replay_edited(self, run: Run, read_payload: Callable[[], Any], **options: Any) -> str:
-        """Replay a run with an edited payload and the options of `Runs.replay`, and return the new ID."""
+    async def replay_edited(self, run: Run, read_payload: Callable[[], Any], **options: Any) -> Replay:
+        """Replay a run with an edited payload and the options of `Runs.replay`."""
         try:
-            return (await self._runs._replay(run.id, payload=read_payload(), is_edit=True, **options)).id  # pyright: ignore[reportPrivateUsage]
+            return await self._runs._replay_one(run.id, payload=read_payload(), is_edit=True, **options)  # pyright: ignore[reportPrivateUsage]
         except PayloadInvalid:
             # An invalid payload is audited too, because the error can depend on the run's secrets.
             await self._audit.record_start("replay invalid", f"run {run.id} of {run.job}", tenant=run.tenant)

@@ -140,10 +140,16 @@ class LimitSettings(Body):
 
 
 class DispatchResponse(BaseModel):
-    """The result of a dispatch or a replay."""
+    """The result of a dispatch."""
 
     id: str = Field(description="The ID of the run.")
     existing: bool = Field(description="Whether an existing run was returned instead of creating a duplicate.")
+
+
+class ReplayResponse(DispatchResponse):
+    """The result of a replay."""
+
+    notes: list[str] = Field(description="Warnings for the operator, such as a queue without an active worker.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -348,11 +354,11 @@ async def replay_run(ctx: RequestContext) -> Any:
     body = await _parse_body(ctx, ReplayBody)
     options = body.model_dump(exclude={"payload"})
     if body.payload is None:
-        new_id = (await ctx.runtime.runs.replay(run.id, **options)).id
+        replay = await ctx.runtime.runs._replay_one(run.id, **options)  # pyright: ignore[reportPrivateUsage]
     else:
         actions.require_edit_permission(ctx)
-        new_id = await replay_edited(ctx, await load_draft(ctx, run), lambda: body.payload, **options)
-    return {"id": new_id, "existing": False}
+        replay = await replay_edited(ctx, await load_draft(ctx, run), lambda: body.payload, **options)
+    return {"id": replay.handle.id, "existing": False, "notes": replay.notes}
 
 
 async def reveal_secrets(ctx: RequestContext) -> Any:
@@ -475,7 +481,7 @@ ENDPOINTS: Final[Sequence[Endpoint]] = (
     Endpoint("GET", "/runs/{id}/history", get_history, list[HistoryEntry]),
     Endpoint("GET", "/runs/{id}/logs", get_logs, list[LogLine], query=_LOGS_QUERY),
     Endpoint("GET", "/runs/{id}/explain", explain_run, ExplanationResponse),
-    Endpoint("POST", "/runs/{id}/replay", replay_run, DispatchResponse, body=ReplayBody),
+    Endpoint("POST", "/runs/{id}/replay", replay_run, ReplayResponse, body=ReplayBody),
     Endpoint("POST", "/runs/{id}/messages", send_message, None, body=MessageBody),
     Endpoint("POST", "/runs/{id}/reveal", reveal_secrets, Run, body=RevealBody),
     Endpoint("POST", "/runs/{id}/{action}", update_run, ChangedRun | None, body=RunActionBody),

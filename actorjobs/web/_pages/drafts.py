@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from actorjobs import _codec as codec
+from actorjobs._admin.replays import Replay
 from actorjobs._codec.redaction import Redactor
 from actorjobs._jobs.versions.payloads import needs_upcast
 from actorjobs._model.run import RAW_VERSION, Run
@@ -59,8 +60,8 @@ async def _upcast(ctx: RequestContext, run: Run) -> Any:
     return codec.decode(definition.upcast_json(codec.encode(run.payload), run.version))
 
 
-async def replay_edited(ctx: RequestContext, draft: Draft, read_payload: Callable[[], Any], **options: Any) -> str:
-    """Replay a run with an edited payload and the options of `Runs.replay`, and return the new ID."""
+async def replay_edited(ctx: RequestContext, draft: Draft, read_payload: Callable[[], Any], **options: Any) -> Replay:
+    """Replay a run with an edited payload and the options of `Runs.replay`."""
     run = draft.run
     definition = get_definitions(ctx.runtime)[run.job]
 

@@ -150,3 +150,18 @@ def test_error_group_is_retried_by_force(cli: Cli, failures: Failures) -> None:
     status, output, _ = cli("errors", "retry", group_id, "--yes", "--force")
     assert (status, "2 of 2 runs done" in output) == (0, True)
     assert cli.json("runs", "show", failures.abandoned)["run"]["state"] == "queued"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("by_id", [True, False])
+def test_commands_without_the_app_print_their_notes_once(
+    cli: Cli, failures: Failures, by_id: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.delenv("ACTORJOBS_APP")
+    selection = [failures.invalid] if by_id else ["--job", "billing:refund", "--yes"]
+    status, output, errors = cli("runs", "replay", *selection, "--delay", "3600", "--json")
+    assert (status, errors.count("--app"), errors.count("queue 'default'")) == (0, 1, 1)
+    selection = [json.loads(output)["id"]] if by_id else [*selection, "--state", "scheduled"]
+    assert cli("runs", "reschedule", *selection, "--at", "2h")[2].count("--app") == 1
+    assert cli("runs", "reschedule", *selection, "--now")[2] == ""
+    assert "--app" not in caplog.text
