@@ -1,7 +1,7 @@
 """The operator's commands, and the intent that each records if it is accepted.
 
 No command passes an override (`force`, `again`, or `from_step`), except for a forced
-cancellation.
+cancellation and an application's own commands.
 """
 
 from __future__ import annotations
@@ -12,12 +12,14 @@ from functools import partial
 from typing import Any
 
 import actorjobs as aj
+from actorjobs.admin import BulkResult
+from actorjobs.errors import UnknownJob
 from tests.simulation.sequences.applications import Application
 from tests.simulation.sequences.states import Run, read_runs
 from tests.simulation.sequences.world import DELAY, Action, World
 
-REFUSALS = (aj.RunStateConflict, aj.DuplicateRun, aj.RunNotFound, aj.IdempotencyConflict)
-DURABLE_JOBS = ("parent", "fallback", "marked", "saga")
+REFUSALS = (aj.RunStateConflict, aj.DuplicateRun, aj.RunNotFound, aj.IdempotencyConflict, aj.InvalidOption, UnknownJob)
+DURABLE_JOBS = ("parent", "fallback", "marked", "saga", "approval", "reminder", "subscription", "fulfill")
 DELAYS = {"now": 0, "later": DELAY}
 
 BULK_STATES = {
@@ -48,20 +50,20 @@ class Operator:
             if run.item != "c" or self._is_full:  # Like "b", this child has yet to be awaited.
                 commands += self._list_commands_by_id(run, world)
         commands += self._list_bulk_commands()
-        if world.facts.batch_id is not None:
-            commands.append(("cancel the batch", partial(self._cancel_batch, world.facts.batch_id)))
-            commands.append(("retry the batch", partial(self._retry_batch, world.facts.batch_id)))
-        for event in self._application.events:
-            if event not in world.facts.events:
-                commands.append((event, partial(self._trigger, event)))
+        for name in world.facts.batches:
+            commands.append((f"cancel batch {name}", partial(self._cancel_batch, name)))
+            commands.append((f"retry batch {name}", partial(self._retry_batch, name)))
+        for name, action in {**self._application.commands, **self._application.events}.items():
+            if name not in world.facts.events:
+                commands.append((name, partial(self._trigger, name, action)))
         return commands
 
     def _list_commands_by_id(self, run: Run, world: World) -> Iterator[Command]:
         yield f"retry {run.label}", partial(self._recover, "retry", run)
         yield f"replay {run.label}", partial(self._recover, "replay", run)
-        # Editing a chain link whose input was deleted is an override, because the operator supplies that input.
-        is_link = run.job == "then" and run.item == "b"
-        if not (is_link and world.facts.has_deleted and "a" in world.facts.withdrawn):
+        if self._application.delays_replays:
+            yield f"replay {run.label} --delay", partial(self._recover, "replay", run, delay=DELAY)
+        if self._is_editable(run, world):
             yield f"edit {run.label}", partial(self._recover, "replay", run, payload=run.payload | {"note": run.id})
         yield f"cancel {run.label}", partial(self._cancel, run)
         yield f"delete {run.label}", partial(self._delete, run)
@@ -73,6 +75,13 @@ class Operator:
         if self._select({"parent": run.id}):
             yield f"cancel {run.label} --children", partial(self._cancel, run, children=True)
             yield f"retry --parent {run.label}", partial(self._run_bulk, "retry", {"parent": run.id})
+
+    def _is_editable(self, run: Run, world: World) -> bool:
+        if run.job == "then" and run.item == "b":
+            # Editing a chain link whose input was deleted is an override, because the operator supplies that input.
+            return not (world.facts.has_deleted and "a" in world.facts.withdrawn)
+        # An edited digest is a further digest, a failure has no note, and an export's payload depends on the release.
+        return run.job not in ("digest", "refund", "export")
 
     def _list_bulk_commands(self) -> Iterator[Command]:
         for verb in BULK_STATES:
@@ -103,8 +112,7 @@ class Operator:
 
     async def _recover(self, verb: str, run: Run, world: World, **options: Any) -> None:
         await getattr(world.runtime.runs, verb)(run.id, **options)
-        canceled = world.facts.canceled
-        world.facts.canceled = {item: restorers for item, restorers in canceled.items() if run.item not in restorers}
+        self._record_recovery(world, run.item)
 
     async def _cancel(self, run: Run, world: World, *, children: bool = False, force: bool = False) -> None:
         await world.runtime.runs.cancel(run.id, children=children, force=force)
@@ -119,30 +127,40 @@ class Operator:
         await world.runtime.runs.reschedule(run.id, world.facts.now + timedelta(seconds=seconds))
 
     async def _reschedule_many(self, where: Filter, seconds: float, world: World) -> None:
-        await world.runtime.runs.reschedule_many(run_at=world.facts.now + timedelta(seconds=seconds), **where)
+        await self._run_bulk("reschedule", where | {"run_at": world.facts.now + timedelta(seconds=seconds)}, world)
 
     async def _run_bulk(self, verb: str, where: Filter, world: World) -> None:
-        await getattr(world.runtime.runs, f"{verb}_many")(**where)
+        result: BulkResult = await getattr(world.runtime.runs, f"{verb}_many")(**where)
+        world.warnings.messages += [*result.notes, *(message for _, message in result.failed)]
         if verb == "cancel":
             runs = [run for run in self._select(where) if not run.is_superseded and run.state != "canceled"]
             self._record_cancellations(world, runs)
         self._record_deletions(world)
 
-    async def _cancel_batch(self, batch_id: str, world: World) -> None:
-        await world.runtime.batches.cancel(batch_id)
-        if self._application.owns_members:
-            self._record_cancellations(world, self._runs)
-        world.facts.withdrawn.add("ship")
+    async def _cancel_batch(self, name: str, world: World) -> None:
+        await world.runtime.batches.cancel(world.facts.batches[name])
+        batches = self._application.batches
+        # The cancellation also reaches the inner batches, so retrying any of these batches undoes it.
+        reached = [other for other, items in batches.items() if set(items) <= set(batches[name])]
+        for run in self._runs:
+            if run.item in batches[name] and run.state != "succeeded" and not run.is_superseded:
+                world.facts.canceled.setdefault(run.item, (run.item, *reached))
+        world.facts.withdrawn.update(item for item in batches[name] if not world.count_bookings(item))
 
-    async def _retry_batch(self, batch_id: str, world: World) -> None:
-        await world.runtime.batches.retry(batch_id)
-        world.facts.canceled.clear()  # This is the documented way to undo the cancellation of a batch.
+    async def _retry_batch(self, name: str, world: World) -> None:
+        await world.runtime.batches.retry(world.facts.batches[name])
+        self._record_recovery(world, name)
 
-    async def _trigger(self, event: str, world: World) -> None:
-        await self._application.events[event](world)
-        world.facts.events.add(event)
+    async def _trigger(self, name: str, action: Action, world: World) -> None:
+        await action(world)
+        world.facts.events.add(name)
 
     # Intent
+
+    def _record_recovery(self, world: World, name: str) -> None:
+        """Undo only the cancellations that came from this item or batch."""
+        canceled = world.facts.canceled
+        world.facts.canceled = {item: restorers for item, restorers in canceled.items() if name not in restorers}
 
     def _record_cancellations(self, world: World, runs: Iterable[Run], *, children: bool = False) -> None:
         facts = world.facts
@@ -154,15 +172,19 @@ class Operator:
                 facts.canceled[run.item] = (run.item,)
                 facts.withdrawn.add(run.item)
             for child in self._select({"parent": run.id, "is_superseded": False}):
-                is_included = children and child.state != "succeeded"
-                if is_included or (is_open and child.state == "dead_lettered"):
+                is_included = children and child.state != "succeeded" and child.job != "refund"  # A failure callback.
+                if is_included or (is_open and run.job in DURABLE_JOBS and child.state == "dead_lettered"):
                     facts.canceled.setdefault(child.item, (child.item, run.item))
                     facts.withdrawn.add(child.item)
 
     def _record_deletions(self, world: World) -> None:
         kept = {run.id for run in read_runs(world)}
-        for run in self._runs:
-            if run.id not in kept:
-                world.facts.has_deleted = True
-                if run.state != "succeeded" and not run.is_superseded:
-                    world.facts.withdrawn.add(run.item)
+        facts = world.facts
+        deleted = [run for run in self._runs if run.id not in kept]
+        facts.has_deleted |= bool(deleted)
+        facts.deleted.update(run.item for run in deleted if not run.is_superseded)
+        lost = {run.item for run in deleted if run.state != "succeeded" and not run.is_superseded}
+        if not facts.withdrawn and not lost.isdisjoint(self._application.members):
+            has_warned = any("batch" in message for message in world.warnings.messages)
+            world.require(has_warned, "ended a batch without a warning")
+        facts.withdrawn |= lost

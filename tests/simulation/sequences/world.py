@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext
@@ -24,6 +25,7 @@ RECOVERY = 20
 COMMAND = 0.01
 
 Action = Callable[["World"], Awaitable[object]]
+Record = Callable[[Session], Awaitable[object]]
 
 
 @dataclass
@@ -39,14 +41,17 @@ class Facts:
     charges: Counter[str] = field(default_factory=Counter)
     price: int = 0
     canceled: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    """The canceled items, each with the items whose recovery by ID restores it."""
+    """The canceled items, each with the items and batches whose recovery restores it."""
     withdrawn: set[str] = field(default_factory=set)
     """The items that were ever canceled or deleted before they succeeded."""
+    deleted: set[str] = field(default_factory=set)
+    """The items whose latest run was deleted, which frees its keys."""
     events: set[str] = field(default_factory=set)
     """The application's events that have happened."""
     has_deleted: bool = False
     has_forced: bool = False
-    batch_id: str | None = None
+    batches: dict[str, str] = field(default_factory=dict)
+    """The IDs of the batches that the operator knows, by name."""
     labels: dict[str, str] = field(default_factory=dict)
     """A name for each run ID that is the same on every path."""
     violations: set[str] = field(default_factory=set)
@@ -60,6 +65,17 @@ def _get_row_number(item: str) -> int:
     return int.from_bytes(get_work(item).encode()[:7])
 
 
+class Warnings(logging.Handler):
+    """The logged warnings, notes, and bulk refusals of the latest action."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.messages: list[str] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.messages.append(record.getMessage())
+
+
 class World:
     """An application's database, its payment provider, and its current runtime."""
 
@@ -70,7 +86,8 @@ class World:
         self.facts = Facts()
         self.clock = aj.VirtualClock(START)
         self.running_ticks = 0
-        self._jobs = jobs
+        self.jobs = jobs
+        self.warnings = Warnings()
         self._is_provider_up = False
 
     def require(self, holds: object, violation: str) -> None:
@@ -82,13 +99,13 @@ class World:
         [(count,)] = self.database.query(query, _get_row_number(item))
         return int(count)
 
-    def call_provider(self, item: str, amount: int = 1) -> None:
+    def call_provider(self, item: str, amount: int = 1, *, key: str | None = None) -> None:
         """Charge once per idempotency key.
 
         In an outage, an item that ends with `/ok` still works, and an item that ends
         with `/lost` takes effect before it times out.
         """
-        key = aj.current_context().idempotency_key
+        key = key or aj.current_context().idempotency_key
         is_answered = self._is_provider_up or item.endswith("/ok")
         if (is_answered or item.endswith("/lost")) and key not in self.facts.keys:
             self.facts.keys.add(key)
@@ -98,35 +115,40 @@ class World:
         if not is_answered:
             raise TimeoutError
 
-    async def book(self, item: str, record: Callable[[Session], Awaitable[object]]) -> None:
+    async def book(self, item: str, record: Record) -> None:
         """Charge, and then add a row in the transaction that records the success."""
         self.call_provider(item)
+        await self.add_rows([item], record)
+
+    async def add_rows(self, items: Sequence[str], record: Record) -> None:
         async with self.database.session() as session:
-            session.add(Row(number=_get_row_number(item), part=0))
+            session.add_all(Row(number=_get_row_number(item), part=0) for item in items)
             await record(session)
             session.commit()
-        self.require(self.count_bookings(item) == 1, "booked twice")
-        self.require(item not in self.facts.canceled, "performed after cancel")
+        for item in items:
+            self.require(self.count_bookings(item) == 1, "booked twice")
+            self.require(item not in self.facts.canceled, "performed after cancel")
 
-    def _create_runtime(self) -> aj.Runtime:
+    def _create_runtime(self, jobs: Sequence[Any]) -> aj.Runtime:
         self.clock = aj.VirtualClock(self.facts.now)
         context = partial(nullcontext, self)
-        self.runtime = aj.Runtime(store=self.database.url, jobs=self._jobs, clock=self.clock, context=context)
+        self.runtime = aj.Runtime(store=self.database.url, jobs=jobs, clock=self.clock, context=context)
         return self.runtime
 
     @asynccontextmanager
-    async def connect(self) -> AsyncGenerator[None]:
+    async def connect(self, *, with_jobs: bool = True) -> AsyncGenerator[None]:
         """Open a runtime that has no workers."""
-        async with self._create_runtime().client():
+        async with self._create_runtime(self.jobs if with_jobs else []).client():
             yield
 
     async def perform(self, action: Action) -> None:
+        self.warnings.messages = []
         await action(self)
         await self.clock.settle()
         self.facts.now += timedelta(seconds=COMMAND)
 
     async def work(self, *, provider_up: bool) -> None:
         self._is_provider_up = provider_up
-        async with self._create_runtime():
+        async with self._create_runtime(self.jobs):
             await self.clock.advance(RECOVERY if provider_up else OUTAGE)
         self.facts.now = self.clock.now()
