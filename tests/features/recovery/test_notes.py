@@ -105,7 +105,7 @@ async def test_payload_that_would_lose_its_position_is_refused(shop: Shop, opera
         await operator.runs.reschedule(replay.id, due_in(shop, 60))
     result = await operator.runs.reschedule_many(job="shop:price", state="queued", run_at=due_in(shop, 60))
     [note] = result.notes
-    assert (result.done, len(result.failed), "unless you pass --app" in note) == (0, 1, True)
+    assert (result.done, len(result.failed), "overwrite a newer payload" in note) == (0, 1, True)
 
     await shop.runs.reschedule(replay.id, due_in(shop, 60))
     await operator.runs.reschedule(replay.id, due_in(shop, 70))  # The run now has its order key.

@@ -195,10 +195,15 @@ async def test_retried_payload_stays_older_than_a_later_dispatch(shop: Shop, com
     new = await price.options(delay=10).dispatch(1, "new")
     await new.cancel()
     await shop.work(seconds)
-    await shop.runs.retry(old.id)
-    if command == "retry":  # The older run holds the unique key until it starts.
-        await shop.work(100)
-    await getattr(shop.runs, command)(new.id)
+    if command == "retry":
+        await shop.runs.retry(old.id)
+        await shop.work(100)  # The older run holds the unique key until it starts.
+        await shop.runs.retry(new.id)
+    else:
+        await shop.runtime.queues.pause("default")
+        await shop.runs.replay(new.id)
+        await shop.runs.retry(old.id)
+        await shop.runtime.queues.resume("default")
     await shop.work(100)
     assert effects == ["old", "new"]
 
