@@ -34,7 +34,10 @@ def find_refusal(error: Exception) -> Refusal | None:
 HELD_KEY = Refusal("Another run holds its unique key.")
 NOT_REPEATABLE = Refusal("It has already been replayed.")
 SUCCEEDED = Refusal("It has succeeded.", override="again")
-MUST_RESUME = Refusal("Some of its steps have taken effect. Use `runs retry` to resume it.")
+MUST_RESUME = Refusal(
+    "Some of its steps have taken effect. Use `runs retry` to resume it. To start over, cancel it, so that it "
+    "compensates, and then replay it by its ID."
+)
 COMPENSATED = Refusal("It has compensated, so it can only start over, with `runs replay` and its ID.")
 AWAITED_RUN_FAILED = Refusal("A run that it awaited has failed, and must be recovered first.")
 JOURNAL = Refusal("Its journal, or that of a related run, does not allow this command.")

@@ -7,19 +7,19 @@ a succeeded run's payload is new.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, Select, select, tuple_
+from sqlalchemy import ColumnElement, Connection, Select, select, true, tuple_
 
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.positions import POSITION, build_position
 from actorjobs._store.schema.bulk import fetch_among, update_all
 from actorjobs._store.schema.columns import force_index
 from actorjobs._store.schema.tables import runs
-from actorjobs._store.sql.run_types import RunId
+from actorjobs._store.sql.run_types import RunId, RunRow
 
 _newer = runs.alias("newer_runs")
 
@@ -51,6 +51,7 @@ class _Payload(RunId):
 
 _PAYLOADS = _Payload.select(runs, **POSITION).where(runs.c.latest_key.is_not(None))
 _STARTED_PAYLOADS = _PAYLOADS.where(runs.c.attempt > 0)
+_NEWER = _select_newer(true())
 _NEWER_STARTED = _select_newer(_newer.c.attempt > 0)
 _NEWER_STARTED_OR_WAITING = _select_newer((_newer.c.attempt > 0) | _newer.c.finished_at.is_(None))
 
@@ -59,6 +60,16 @@ def find_newer_payloads(connection: Connection, run_ids: Iterable[str], *, waiti
     """Return, by run ID, a run that has started with a newer payload. With `waiting`, it may have yet to start."""
     rows = fetch_among(connection, _NEWER_STARTED_OR_WAITING if waiting else _NEWER_STARTED, runs.c.id, run_ids)
     return {row["id"]: row["newer_id"] for row in rows if row["newer_id"] is not None}
+
+
+def find_unpositioned(connection: Connection, rows: Sequence[RunRow], now: datetime) -> set[str]:
+    """Return the IDs of the payloads that need no position when they are retried, so that they block no run.
+
+    Such a payload is the newest of its key and is not due yet, so a later dispatch replaces it.
+    """
+    unstarted = [run for run in rows if run.latest_key and run.is_unique and not run.attempt]
+    delayed_ids = [run.id for run in unstarted if run.order_at is None and run.available_at > now]
+    return {row["id"] for row in fetch_among(connection, _NEWER, runs.c.id, delayed_ids) if row["newer_id"] is None}
 
 
 def mark_overtaken(context: StoreContext, connection: Connection, run_ids: Iterable[str]) -> None:

@@ -15,6 +15,7 @@ from sqlalchemy import Connection, select
 
 from actorjobs._model.run import RunState
 from actorjobs._store.context import StoreContext
+from actorjobs._store.durable.children import Abandonment
 from actorjobs._store.schema.bulk import fetch_ids
 from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.run_types import LockedRun, RunId, RunStatus
@@ -40,6 +41,7 @@ class _Work(RunId):
 class _Run(RunStatus):
     parent: str | None
     canceled_with: str | None
+    abandoned_on: str | None
 
 
 _CANCELED_WITH_DEPENDENCY = select(runs.c.id).join(
@@ -103,6 +105,8 @@ def find_withdrawn_children(
 
 def _is_withdrawn(child: _Run, found: Mapping[str, _Run]) -> bool:
     """Return `False` if a child's cancellation leads back to its parent, or to a dependency that has expired."""
+    if child.abandoned_on == Abandonment.REWIND:  # An operator has asked for its dispatch to be repeated.
+        return False
     run = child
     for _ in found:  # Corrupt rows can form a cycle.
         if run.state != RunState.CANCELED or run.canceled_with == child.parent:

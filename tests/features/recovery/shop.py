@@ -158,6 +158,11 @@ async def import_pages(ctx: aj.JobContext, pages: str) -> None:
         await ctx.checkpoint(done=index + 1)
 
 
+@job("shop:fetch")
+async def fetch_pages() -> str:
+    return "abc" if failing else "xyz"
+
+
 @job("shop:durable-import")
 async def import_durably(ctx: aj.DurableContext, pages: str) -> None:
     await ctx.step("import", import_pages.__wrapped__, ctx, pages)
@@ -181,10 +186,19 @@ async def parcel(ctx: aj.DurableContext) -> None:
     await ctx.step("invoice", perform, "invoice")
 
 
+@job("shop:keyed-parcel")
+async def keyed_parcel(ctx: aj.DurableContext, later_address: str) -> None:
+    async def ship() -> None:
+        await charge.options(delay=60, idempotency_key="parcel").dispatch("old address" if failing else later_address)
+
+    await ctx.step("ship", ship)
+    await ctx.step("invoice", perform, "invoice")
+
+
 digest = job("shop:digest", unique=aj.Unique(period=86400))(perform)
 
 JOBS = (
-    *(import_pages, import_durably, checkout, parcel, digest),
+    *(fetch_pages, import_pages, import_durably, checkout, parcel, keyed_parcel, digest),
     *(charge, post, ledger, account, price, stock, alert, order, statement),
     *(fallback, saga, refunding, notify, plain, billing, reprice, signup, best_effort),
 )

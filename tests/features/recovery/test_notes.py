@@ -97,6 +97,10 @@ async def test_debounced_run_can_be_postponed_without_the_job(shop: Shop, operat
 async def test_payload_that_would_lose_its_position_is_refused(shop: Shop, operator: aj.Runtime) -> None:
     old = await shop.runtime.dispatch(price.options(delay=80).envelope(1, "old"))
     await old.cancel()
+    await operator.runs.retry(old.id)  # The newest payload needs no position.
+    await old.cancel()
+    await shop.work(1)
+    await (await shop.runtime.dispatch(price.options(delay=80).envelope(1, "withdrawn"))).cancel()
     for command in (operator.runs.retry, operator.runs.replay):
         with pytest.raises(aj.RunStateConflict, match=r"overwrite a newer payload.*--app"):
             await command(old.id)

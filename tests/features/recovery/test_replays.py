@@ -15,6 +15,7 @@ from tests.features.recovery.shop import (
     order,
     post,
     price,
+    stock,
 )
 
 
@@ -227,3 +228,14 @@ async def test_dependent_follows_a_replay_in_its_own_transaction(shop: Shop) -> 
     await shop.runtime.dispatch_many([replay, charge.options(after=payment).envelope("ship")])
     await shop.work()
     assert effects == ["a", "ship"]
+
+
+async def test_retry_of_the_newest_payload_blocks_no_run_until_it_is_due(shop: Shop) -> None:
+    delayed = await stock.options(delay=80).dispatch(1, "delayed")
+    await delayed.cancel()
+    await shop.runs.retry(delayed.id)
+    await stock.dispatch(2, "other product")
+    await shop.work()
+    assert effects == ["other product"]
+    await shop.work(100)
+    assert effects == ["other product", "delayed"]

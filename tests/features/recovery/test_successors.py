@@ -17,8 +17,10 @@ from tests.features.recovery.shop import (
     checkout,
     digest,
     effects,
+    fetch_pages,
     import_durably,
     import_pages,
+    keyed_parcel,
     parcel,
 )
 
@@ -185,3 +187,24 @@ async def test_unique_link_sees_earlier_writes_only_if_running_duplicates_do_not
         may_finish.set()
         await clock.advance(5)
     assert snapshots == seen
+
+
+@pytest.mark.parametrize(("is_fetch_keyed", "pages"), [(True, "abc"), (False, "abxyz")])
+async def test_chain_link_keeps_the_checkpoint_only_for_the_same_input(
+    shop: Shop, is_fetch_keyed: bool, pages: str
+) -> None:
+    fetch = fetch_pages.options(idempotency_key="listing" if is_fetch_keyed else None)
+    keyed = import_pages.options(idempotency_key="catalog")
+    await shop.fail(aj.chain(fetch.step(), keyed.step()).dispatch(), "c")
+    await aj.chain(fetch.step(), keyed.step()).dispatch()
+    await shop.work()
+    assert effects == list(pages)
+
+
+@pytest.mark.parametrize("address", ["old address", "new address"])
+async def test_rewind_replaces_a_canceled_child_that_has_a_key(shop: Shop, address: str) -> None:
+    failed = await shop.fail(keyed_parcel.dispatch(address), "invoice")
+    await shop.runs.cancel((await shop.find("old address")).id)
+    await shop.runs.retry(failed.id, from_step="ship")
+    await shop.work(100)
+    assert effects == ["invoice", address]
