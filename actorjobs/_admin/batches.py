@@ -50,6 +50,7 @@ from actorjobs._model.run import (
     new_id,
     parse_callback_kind,
 )
+from actorjobs._store.dependencies.batches import BatchRetry
 from actorjobs._store.records import Snoozes
 from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._store.store import Store
@@ -405,8 +406,9 @@ class Batches:
             logger.warning("%s", note)
         return await self.get(batch_id)
 
-    async def _cancel(self, batch_id: str, *, reason: str | None = None) -> Sequence[str]:
-        """Cancel a batch like `cancel`, and return the warnings."""
+    async def _cancel(self, batch_id: str, *, reason: str | None = None, source_id: str | None = None) -> Sequence[str]:
+        """Cancel a batch like `cancel`, and return the warnings. `source_id` is the outer batch being canceled."""
+        source_id = source_id or batch_id
         info = await self.get(batch_id)
         await self._guard.require("cancel", "batch", tenant=info.tenant)
         reason = check_string(reason, "reason")
@@ -421,18 +423,19 @@ class Batches:
             for run_id in await self._store.dependencies.list_dependents(batch_id):
                 await cancellations.cancel_dependent(run_id, batch_id, dependent_reason)
             for child_id in await self._store.batches.list_unfinished_children(batch_id):
-                notes += await self._cancel(child_id, reason=reason)
+                notes += await self._cancel(child_id, reason=reason, source_id=source_id)
             for group_id in (batch_id, callback_batch_id("then", batch_id)):
                 plan = build_plan({"batch": group_id}, possible=CANCELABLE, default=CANCELABLE)
-                notes += (await cancellations.cancel_planned(plan, reason, batch_id=batch_id)).notes
+                notes += (await cancellations.cancel_planned(plan, reason, batch_id=source_id)).notes
         return notes
 
     async def retry(self, batch_id: str, *, reason: str | None = None) -> BatchInfo:
         """Retry the dead-lettered and expired runs of a batch, and undo its cancellation.
 
         This includes its callbacks and unfinished nested batches. The batch then
-        continues. A run that was canceled separately stays canceled, and a run that
-        `Runs.retry_many` would refuse is left unchanged. A warning is logged for both.
+        continues. A run or a nested batch that was canceled separately stays canceled,
+        and a run that `Runs.retry_many` would refuse is left unchanged. A warning is
+        logged for both.
 
         Args:
             batch_id: The ID of the batch.
@@ -457,33 +460,31 @@ class Batches:
         reason = check_string(reason, "reason")
         await self._audit.record_start("retry", f"batch {batch_id}", reason=reason, tenant=info.tenant)
         async with AsyncExitStack() as holds:
-            batch_ids = await self._resume(batch_id, holds)
-            run_ids = await self._store.batches.list_failed_runs(batch_ids)
+            retry = await self._store.batches.plan_retry(batch_id)
+            for nested_id in retry.resumed_ids[1:]:
+                await self._guard.require("retry", "batch", tenant=(await self.get(nested_id)).tenant)
+            for resumed_id in retry.resumed_ids:
+                await holds.enter_async_context(self._runs._hold_batch(resumed_id))
+                await self._store.dependencies.resume(resumed_id)
+            run_ids = await self._store.batches.list_failed_runs(retry.resumed_ids[::-1], retry.source_ids)
             plan = Plan(
                 where=RunFilter(state=tuple(REOPENABLE)), run_ids=run_ids, command=f"runs retry --batch {batch_id}"
             )
             with suppress_entries():
-                result = await self._runs._retry_planned(plan, reason, batch_ids=set(batch_ids))
-            left = await self._store.batches.list_left_canceled(batch_ids)
-        return [*result.notes, *_describe_left_canceled(left, batch_ids)]
-
-    async def _resume(self, batch_id: str, holds: AsyncExitStack) -> Sequence[str]:
-        """Hold and resume a batch and its unfinished descendants. Return their IDs, innermost first."""
-        await holds.enter_async_context(self._runs._hold_batch(batch_id))
-        await self._store.dependencies.resume(batch_id)
-        nested: list[str] = []
-        for child_id in sorted(await self._store.batches.list_unfinished_children(batch_id)):
-            await self._guard.require("retry", "batch", tenant=(await self.get(child_id)).tenant)
-            nested += await self._resume(child_id, holds)
-        return [*nested, batch_id]
+                result = await self._runs._retry_planned(plan, reason, batch_ids=retry.source_ids)
+            left = await self._store.batches.list_left_canceled(retry.resumed_ids, retry.source_ids)
+        return [*result.notes, *_describe_left_canceled(retry, left)]
 
 
-def _describe_left_canceled(left: Mapping[str, str | None], batch_ids: Sequence[str]) -> list[str]:
-    """Count the runs that a retry has left canceled, given their batches, and name the commands that restore them."""
-    if not left:
+def _describe_left_canceled(retry: BatchRetry, left: Mapping[str, str | None]) -> list[str]:
+    """Count the runs and the batches that a retry has left canceled, and name the commands that restore them."""
+    counts = [plural(len(left), "run")] if left else []
+    if retry.skipped_ids:
+        counts.append(plural(len(retry.skipped_ids), "nested batch"))
+    if not counts:
         return []
-    retried = set(batch_ids)
-    commands: set[str] = set()
+    retried = set(retry.resumed_ids)
+    commands = {f"`batches retry {batch_id}`" for batch_id in retry.skipped_ids}
     for run_id, batch in left.items():
         # The filter selects neither callbacks nor adopted runs.
         commands.add(f"`runs retry --batch {batch} --state canceled`" if batch in retried else f"`runs retry {run_id}`")
@@ -491,8 +492,8 @@ def _describe_left_canceled(left: Mapping[str, str | None], batch_ids: Sequence[
     if len(commands) > MAX_NAMED_COMMANDS:
         named += ", and then retry the batch again to see the remaining commands"
     return [
-        f"The retry did not restore {plural(len(left), 'separately canceled run')}, without which the batch cannot "
-        f"succeed. If you have verified that the work is still needed, use {named}."
+        f"The retry did not restore {' and '.join(counts)} canceled for another reason, without which the batch "
+        f"cannot succeed. If you have verified that the work is still needed, use {named}."
     ]
 
 

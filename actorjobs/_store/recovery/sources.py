@@ -1,8 +1,9 @@
 """Track the source of each cancellation, so that a recovery undoes only its own cancellations.
 
 `canceled_with` holds the ID of the dependency, the batch, or the parent that a cancellation
-came from. A handler that cancels its own child counts as that child's parent. The column is
-null if the run was canceled directly, and then only an override restores it.
+came from. The members of a nested batch record the batch that the caller has named. A handler
+that cancels its own child counts as that child's parent. The column is null if the run was
+canceled directly, and then only an override restores it.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from sqlalchemy import Connection, select
 
 from actorjobs._model.run import RunState
 from actorjobs._store.context import StoreContext
+from actorjobs._store.dependencies.batches import with_ancestors
 from actorjobs._store.durable.children import Abandonment
 from actorjobs._store.schema.bulk import fetch_ids
 from actorjobs._store.schema.tables import dependencies, runs
@@ -55,13 +57,16 @@ def decide_sources(
     """Return the `canceled_with` of each locked run after a request to cancel it, by run ID.
 
     A direct request clears an earlier source. Any other request replaces it only if it is a
-    dependency, whose retry would otherwise restore the run despite this request.
+    dependency or an enclosing batch, whose retry would otherwise restore the run despite this request.
     """
     requested = _find_requested_sources(context, connection, rows, origin)
     earlier = {run.id: run.canceled_with for run in rows if run.state == RunState.CANCELED or run.is_cancel_requested}
     sourced_ids = [run_id for run_id, source in earlier.items() if source and requested[run_id]]
-    dependent_ids = set(fetch_ids(connection, _CANCELED_WITH_DEPENDENCY, runs.c.id, sourced_ids))
-    kept = {run_id: source for run_id, source in earlier.items() if requested[run_id] and run_id not in dependent_ids}
+    replaced_ids = set(fetch_ids(connection, _CANCELED_WITH_DEPENDENCY, runs.c.id, sourced_ids))
+    if sourced_ids and origin.canceled_with is not None:
+        enclosing_ids = with_ancestors(connection, [origin.canceled_with]) - {origin.canceled_with}
+        replaced_ids.update(run_id for run_id in sourced_ids if earlier[run_id] in enclosing_ids)
+    kept = {run_id: source for run_id, source in earlier.items() if requested[run_id] and run_id not in replaced_ids}
     return requested | kept
 
 

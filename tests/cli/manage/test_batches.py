@@ -81,7 +81,7 @@ def test_retry_names_the_commands_that_restore_separately_canceled_runs(cli: Cli
     batch, _ = asyncio.run(cancel_separately())
     status, _, note = cli("batches", "retry", batch)
     assert (status, cli.json("runs", "count")["canceled"]) == (0, 3)
-    assert "3 separately canceled runs" in note
+    assert "3 runs canceled for another reason" in note
     for command in find_commands(note):
         assert cli(*command, "--yes")[0] == 0
     assert cli.json("runs", "count")["queued"] == 3

@@ -38,6 +38,63 @@ async def test_batch_retry_leaves_a_separate_cancellation(
     assert effects == ["a", "fraud", "receipt", "report"]
 
 
+@pytest.mark.parametrize("order", ["inner", "inner, outer", "inner, wait, outer", "outer, inner"])
+async def test_batch_retry_leaves_a_separately_canceled_nested_batch(
+    shop: Shop, order: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with shop.runtime.batch("payouts", then=charge.envelope("report")) as outer:
+        await shop.fail(outer.dispatch(charge, "a"), "a")
+        async with outer.batch("eu", catch=charge.envelope("alert")) as inner, inner.batch("fr") as innermost:
+            await innermost.dispatch(charge.options(delay=20), "fraud")
+        await outer.dispatch(charge.options(after=inner), "receipt")
+    for name in order.split(", "):
+        await (
+            shop.work() if name == "wait" else shop.runtime.batches.cancel(inner.id if name == "inner" else outer.id)
+        )
+    await shop.runtime.batches.retry(outer.id)
+    await shop.work(30)
+    assert effects == ["a"]
+    assert f"`batches retry {inner.id}`" in caplog.text
+
+    await shop.runtime.batches.retry(inner.id)
+    await shop.work()
+    assert effects == ["a", "fraud", "receipt", "report"]
+
+
+@pytest.mark.parametrize("first", ["outer", "inner", "run"])
+async def test_batch_retry_restores_the_nested_batches_that_were_canceled_with_it(
+    shop: Shop, first: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with shop.runtime.batch("payouts", then=charge.envelope("report")) as outer:
+        member = await outer.dispatch(charge.options(delay=20), "a")
+        async with outer.batch("eu", then=charge.envelope("then")) as inner, inner.batch("fr") as innermost:
+            await innermost.dispatch(charge.options(delay=20), "b")
+    await charge.options(after=inner).dispatch("news")
+    await shop.runtime.batches.cancel(outer.id)
+    await shop.work()
+    if first == "inner":
+        await shop.runtime.batches.retry(inner.id)
+        await shop.work(30)
+        assert effects == ["b", "then", "news"]
+    elif first == "run":
+        await shop.runs.retry(member.id)
+    await shop.runtime.batches.retry(outer.id)
+    await shop.work(30)
+    assert sorted(effects) == ["a", "b", "news", "report", "then"]
+    assert "did not restore" not in caplog.text
+
+
+@pytest.mark.parametrize("order", ["outer", "inner", "inner, outer"])
+async def test_batch_retry_resumes_an_empty_nested_batch_only_if_it_canceled_it(shop: Shop, order: str) -> None:
+    async with shop.runtime.batch("payouts") as outer, outer.batch("eu", then=charge.envelope("then")) as inner:
+        for name in order.split(", "):
+            await shop.runtime.batches.cancel(inner.id if name == "inner" else outer.id)
+            await shop.work()
+    await shop.runtime.batches.retry(outer.id)
+    await shop.work()
+    assert effects == (["then"] if order == "outer" else [])
+
+
 async def test_batch_retry_restores_expired_runs_and_their_dependents(
     shop: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -53,7 +110,7 @@ async def test_batch_retry_restores_expired_runs_and_their_dependents(
     await shop.runtime.batches.retry(batch.id)
     await shop.work()
     assert effects == ["a", "b"]
-    assert "separately canceled" not in caplog.text
+    assert "did not restore" not in caplog.text
 
 
 async def test_dependency_does_not_restore_a_member_of_a_canceled_batch(shop: Shop) -> None:
@@ -96,7 +153,7 @@ async def test_source_outlasts_a_failed_compensation(shop: Shop, source: str, co
     await (shop.runs.retry(member.id) if command == "retry" else shop.runtime.batches.cancel(batch.id))
     await shop.work()
     assert await shop.state(member) == "canceled"
-    left = await shop.runtime.store.batches.list_left_canceled([batch.id])
+    left = await shop.runtime.store.batches.list_left_canceled([batch.id], [batch.id])
     assert list(left) == ([member.id] if source == "run" else [])
 
 
@@ -105,8 +162,8 @@ async def test_batch_retry_leaves_a_run_that_is_canceled_meanwhile(shop: Shop, m
         member = await shop.fail(batch.dispatch(charge, "a"), "a")
     list_failed_runs = shop.runtime.store.batches.list_failed_runs
 
-    async def list_and_cancel(batch_ids: Sequence[str]) -> Sequence[str]:
-        run_ids = await list_failed_runs(batch_ids)
+    async def list_and_cancel(batch_ids: Sequence[str], source_ids: Sequence[str]) -> Sequence[str]:
+        run_ids = await list_failed_runs(batch_ids, source_ids)
         await member.cancel()
         return run_ids
 

@@ -144,7 +144,9 @@ class Operator:
         reached = [other for other, items in batches.items() if set(items) <= set(batches[name])]
         for run in self._runs:
             if run.item in batches[name] and run.state != "succeeded" and not run.is_superseded:
-                world.facts.canceled.setdefault(run.item, (run.item, *reached))
+                restorers = world.facts.canceled.get(run.item)
+                if restorers is None or name in restorers:  # An outer batch no longer restores it.
+                    world.facts.canceled[run.item] = (run.item, *reached)
         world.facts.withdrawn.update(item for item in batches[name] if not world.count_bookings(item))
 
     async def _retry_batch(self, name: str, world: World) -> None:
