@@ -31,7 +31,7 @@ class Origin(NamedTuple):
     with_parent: bool = False
     """Whether the request reaches the runs through their parents."""
     handler_id: str | None = None
-    """The ID of the run whose handler makes the request."""
+    """The ID of the run whose handler makes the request, unless it reaches the runs through a dependency."""
 
 
 @dataclass(frozen=True)
@@ -76,8 +76,10 @@ def _find_requested_sources(
     if origin.with_parent:
         return {run.id: run.parent for run in rows}
     sources: dict[str, str | None] = dict.fromkeys((run.id for run in rows), origin.canceled_with)
-    if origin.canceled_with is None and origin.handler_id is not None:
-        children = {run.id: run.parent for run in rows if run.parent}
+    if origin.canceled_with is not None:
+        # The next attempt can revive only a keyed child or its replay. The others are left to the batch's retry.
+        rows = [run for run in rows if run.idempotency_key is not None or run.replay_of is not None]
+    if origin.handler_id is not None and (children := {run.id: run.parent for run in rows if run.parent}):
         work = _fetch_work_keys(context, connection, [origin.handler_id, *children.values()])
         sources |= {run_id: parent for run_id, parent in children.items() if work[parent] == work[origin.handler_id]}
     return sources

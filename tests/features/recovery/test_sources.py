@@ -211,6 +211,39 @@ async def test_next_attempt_revives_a_child_that_was_not_withdrawn(shop: Shop, m
     assert effects == ["payment", "receipt"]
 
 
+@pytest.mark.parametrize("command", ["parent", "batch"])
+async def test_handler_that_cancels_its_batch_has_canceled_its_keyed_members(
+    every_url: str, command: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    @job("shop:collect")
+    async def collect() -> None:
+        async with harness.runtime.batch("payments") as batch:
+            await batch.dispatch(charge.options(idempotency_key="payment", delay=20), "payment")
+            await batch.dispatch(charge.options(delay=10), "fee")
+        await charge.options(idempotency_key="receipt", after=batch).dispatch("receipt")
+        if failing:
+            await harness.runtime.batches.cancel(batch.id)
+        check("collect")
+
+    effects.clear()
+    async with JobHarness(collect, charge, store=every_url) as harness:
+        shop = Shop(harness)
+        parent = await shop.fail(collect.dispatch(), "collect", seconds=2)
+        [info] = await shop.runtime.batches.list()
+        if command == "parent":
+            await shop.runs.retry(parent.id)
+            await shop.work(30)
+            assert effects == ["payment"]
+        else:
+            await shop.runtime.batches.retry(info.id)
+            await shop.work(30)
+            assert effects == ["fee"]
+            assert f"`runs retry --batch {info.id} --state canceled`" in caplog.text
+            await shop.runs.retry_many(batch=info.id, state="canceled")
+            await shop.work(30)
+            assert effects == ["fee", "payment", "receipt"]
+
+
 @pytest.mark.parametrize("order", ["child, parent", "parent, child", "child, handler"])
 async def test_separate_cancellation_of_a_child_prevails(shop: Shop, order: str) -> None:
     parent = await shop.fail(billing.dispatch("cancel" if "handler" in order else ""), "billing")
