@@ -51,6 +51,7 @@ from actorjobs._model.run import (
     parse_callback_kind,
 )
 from actorjobs._store.dependencies.batches import BatchRetry
+from actorjobs._store.dependencies.graph import RootCauses
 from actorjobs._store.records import Snoozes
 from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._store.store import Store
@@ -473,10 +474,11 @@ class Batches:
             with suppress_entries():
                 result = await self._runs._retry_planned(plan, reason, batch_ids=retry.source_ids)
             left = await self._store.batches.list_left_canceled(retry.resumed_ids, retry.source_ids)
-        return [*result.notes, *_describe_left_canceled(retry, left)]
+            roots = await self._store.batches.find_root_causes(left.keys())
+        return [*result.notes, *_describe_left_canceled(retry, left, roots)]
 
 
-def _describe_left_canceled(retry: BatchRetry, left: Mapping[str, str | None]) -> list[str]:
+def _describe_left_canceled(retry: BatchRetry, left: Mapping[str, str | None], roots: RootCauses) -> list[str]:
     """Count the runs and the batches that a retry has left canceled, and name the commands that restore them."""
     counts = [plural(len(left), "run")] if left else []
     if retry.skipped_ids:
@@ -484,16 +486,20 @@ def _describe_left_canceled(retry: BatchRetry, left: Mapping[str, str | None]) -
     if not counts:
         return []
     retried = set(retry.resumed_ids)
-    commands = {f"`batches retry {batch_id}`" for batch_id in retry.skipped_ids}
-    for run_id, batch in left.items():
-        # The filter selects neither callbacks nor adopted runs.
+    commands = {f"`batches retry {batch_id}`" for batch_id in (*retry.skipped_ids, *roots.batch_ids)}
+    for run_id in roots.run_ids:
+        batch = left.get(run_id)
+        # The filter selects only members, and not callbacks, adopted runs, or outside dependencies.
         commands.add(f"`runs retry --batch {batch} --state canceled`" if batch in retried else f"`runs retry {run_id}`")
     named = " and ".join(sorted(commands)[:MAX_NAMED_COMMANDS])
     if len(commands) > MAX_NAMED_COMMANDS:
         named += ", and then retry the batch again to see the remaining commands"
+    advice = f"If you have verified that the work is still needed, use {named}."
+    if not commands:
+        advice = "A run that the work depends on was deleted, so dispatch the work again if it is still needed."
     return [
         f"The retry did not restore {' and '.join(counts)} canceled for another reason, without which the batch "
-        f"cannot succeed. If you have verified that the work is still needed, use {named}."
+        f"cannot succeed. {advice}"
     ]
 
 

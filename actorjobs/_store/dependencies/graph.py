@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from datetime import datetime
+from typing import Any, NamedTuple, TypeVar
 
 from sqlalchemy import (
     CTE,
@@ -317,6 +318,59 @@ def find_dependent_batches(connection: Connection, ids: Collection[str]) -> set[
     """Return the batches that depend on these IDs, directly or through blocked runs."""
     _, batch_ids = find_affected(connection, ids)
     return batch_ids
+
+
+@dataclass(frozen=True)
+class _Source(_Dependency):
+    """The dependency that a run was canceled with."""
+
+    run_state: str | None
+    batch_state: str | None
+    canceled_at: datetime | None
+    has_lost_run: bool | None
+
+    @property
+    def is_lost(self) -> bool:
+        return bool(self.has_lost_run) or (self.run_state is None and self.batch_state is None)
+
+
+_SOURCES = (
+    _Source.select(
+        dependencies,
+        run_state=upstream_runs.c.state,
+        batch_state=batches.c.state,
+        canceled_at=batches.c.canceled_at,
+        has_lost_run=batches.c.has_lost_run,
+    )
+    .select_from(WITH_UPSTREAM.join(runs, runs.c.id == dependencies.c.dependent_id))
+    .where(dependencies.c.depends_on_id == runs.c.canceled_with, upstream_runs.c.replayed_as.is_(None))
+)
+
+
+class RootCauses(NamedTuple):
+    """The runs and the batches whose retries restore some canceled runs."""
+
+    run_ids: set[str]
+    batch_ids: set[str]
+
+
+def find_root_causes(connection: Connection, run_ids: Collection[str]) -> RootCauses:
+    """Follow canceled runs to their earliest canceled or expired dependencies. A lost dependency leads to nothing."""
+    roots = RootCauses(set(), set())
+    seen: set[str] = set()
+    frontier = set(run_ids)
+    while pending := frontier - seen:
+        seen |= pending
+        roots.run_ids.update(pending)
+        for source in _Source.read_all(fetch_among(connection, _SOURCES, dependencies.c.dependent_id, pending)):
+            if source.run_state in (RunState.CANCELED, RunState.EXPIRED):
+                frontier.add(source.depends_on_id)
+            elif source.canceled_at is not None and not source.is_lost:
+                roots.batch_ids.add(source.depends_on_id)
+            elif not source.is_lost:
+                continue  # The dependency has been recovered, so the run itself can be retried.
+            roots.run_ids.discard(source.dependent_id)
+    return roots
 
 
 def find_affected(connection: Connection, ids: Collection[str]) -> tuple[set[str], set[str]]:

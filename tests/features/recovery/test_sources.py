@@ -113,6 +113,36 @@ async def test_batch_retry_restores_expired_runs_and_their_dependents(
     assert "did not restore" not in caplog.text
 
 
+@pytest.mark.parametrize("cause", ["canceled", "expired", "batch", "deleted"])
+async def test_batch_retry_names_the_outside_dependency_to_retry(
+    shop: Shop, cause: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    await shop.runtime.queues.pause("default")
+    await shop.work()
+    async with shop.runtime.batch("payments") as payments:
+        payment = await payments.dispatch(charge.options(expires_in=1 if cause == "expired" else None), "payment")
+    receipt = await charge.options(after=payments if cause == "batch" else payment).dispatch("receipt")
+    async with shop.runtime.batch("order", then=charge.envelope("report")) as batch:
+        await batch.dispatch(charge.options(after=receipt), "ship")
+    if cause != "expired":
+        await (shop.runtime.batches.cancel(payments.id) if cause == "batch" else payment.cancel())
+    await shop.work()
+    await shop.runtime.queues.resume("default")
+    await shop.work(60)
+    if cause == "deleted":
+        await shop.runs.delete_many(payload={"item": "payment"}, state="canceled")
+    await shop.runtime.batches.retry(batch.id)
+    if cause == "deleted":
+        assert "was deleted, so dispatch the work again" in caplog.text
+        return
+
+    command = f"batches retry {payments.id}" if cause == "batch" else f"runs retry {payment.id}"
+    assert f"use `{command}`." in caplog.text
+    await (shop.runtime.batches.retry(payments.id) if cause == "batch" else shop.runs.retry(payment.id))
+    await shop.work()
+    assert effects == ["payment", "receipt", "ship", "report"]
+
+
 async def test_dependency_does_not_restore_a_member_of_a_canceled_batch(shop: Shop) -> None:
     payment = await charge.options(delay=10).dispatch("payment")
     async with shop.runtime.batch("order") as batch:
