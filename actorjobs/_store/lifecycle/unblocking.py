@@ -106,11 +106,11 @@ class _BlockedRun(KeyedRun):
 
 @dataclass(frozen=True)
 class _CanceledBatch(TypedRow):
-    """The `Ending` of a batch, whose `finished_at` is the time of its cancellation."""
+    """The `Ending` of a batch, whose `finished_at` is the time of its cancellation, if that still stands."""
 
     id: str
     state: str
-    finished_at: datetime
+    finished_at: datetime | None
 
 
 _BLOCKED_SUMMARIES = SummaryRow.select(runs).where(*IS_BLOCKED)
@@ -289,13 +289,15 @@ class DependencyStore(Repository):
     def resume(self, connection: Connection, batch_id: str) -> None:
         """Resume a canceled batch and restore its dependents.
 
-        The runs of the batch have to be retried separately.
+        The runs of the batch have to be retried separately. If one of them was retried
+        first, that has resumed the batch, but has not restored its dependents.
         """
+        may_restore = batches.c.canceled_at.is_not(None) | batches.c.has_lost_run.is_(None)
         query = _CanceledBatch.select(batches, finished_at=batches.c.canceled_at).where(
-            batches.c.namespace == self._context.namespace, batches.c.id == batch_id, batches.c.canceled_at.is_not(None)
+            batches.c.namespace == self._context.namespace, batches.c.id == batch_id, may_restore
         )
         causes = _CanceledBatch.read_all(connection.execute(query).mappings())
-        canceled = [batch.id for batch in causes]
+        canceled = [batch.id for batch in causes if batch.finished_at is not None]
         was_open = batches.c.id.in_(canceled), batches.c.sealed_at.is_(None)
         still_open = update(batches).where(*was_open).values(canceled_at=None, finally_at=None)
         connection.execute(still_open.values(state=BatchState.OPEN.value, ended_at=None))

@@ -143,6 +143,20 @@ async def test_batch_retry_names_the_outside_dependency_to_retry(
     assert effects == ["payment", "receipt", "ship", "report"]
 
 
+@pytest.mark.parametrize("items", ["a", "ab"])
+async def test_batch_retry_restores_its_dependents_after_a_member_was_retried(shop: Shop, items: str) -> None:
+    async with shop.runtime.batch("order") as batch:
+        first, *_ = [await batch.dispatch(charge.options(delay=20), item) for item in items]
+    await charge.options(after=batch).dispatch("news")
+    await shop.runtime.batches.cancel(batch.id)
+    await shop.work()
+    await shop.runs.retry(first.id)
+    await shop.work(30)
+    await shop.runtime.batches.retry(batch.id)
+    await shop.work()
+    assert effects == [*items, "news"]
+
+
 async def test_dependency_does_not_restore_a_member_of_a_canceled_batch(shop: Shop) -> None:
     payment = await charge.options(delay=10).dispatch("payment")
     async with shop.runtime.batch("order") as batch:
