@@ -248,8 +248,12 @@ class Writer:
         if name is None or self._may_be_obsolete(self.runs[name]):
             return None
         old = self.runs[name]
-        kind = old.kind if old.kind in ("slow", "fragile") else "work"  # Replays are not unique.
-        self.reference.replace(old, Run(label=old.label, kind=kind, is_bad=old.is_bad, at=self.reference.now))
+        waiting = {(run.kind, run.tenant) for run in self.reference.runs if run.state == "due"}
+        if old.kind == "once" and (old.kind, old.tenant) in waiting:  # Another run holds its unique key.
+            return None
+        kind = old.kind if old.kind in ("slow", "fragile", "once") else "work"  # A failed `latest` has no key.
+        replay = Run(label=old.label, kind=kind, is_bad=old.is_bad, at=self.reference.now, tenant=old.tenant)
+        self.reference.replace(old, replay)
         return f"{self._maybe_fix(choice)}await {name}.replay()"
 
     def _again(self, which: int, choice: int, *_: int) -> str | None:
