@@ -113,8 +113,9 @@ def _check_optional_tenant(value: object) -> str | None:
 
 def _check_actor(value: object) -> None:
     if value is not None and not (isinstance(value, type) and issubclass(value, Actor)):
+        received = describe_actor(cast("Any", value))
         raise InvalidOption(
-            f"actor= must be a subclass of Actor, got {describe_actor(value)}. Pass the class itself, as in "
+            f"actor= must be a subclass of Actor, got {received}. Pass the class itself, as in "
             "Queue(actor=Mailer). Put its settings in a subclass, or read them from self.app."
         )
     if value is not None and value.start_timeout is not None:
