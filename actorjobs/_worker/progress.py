@@ -19,6 +19,9 @@ UNCOALESCED_REPORTS = 20
 """The number of an attempt's first reports that are always stored."""
 COALESCE_SECONDS = 0.5
 """The time after a stored report during which further reports of its phase are held back."""
+SLOW_ROW_SECONDS = 0.01
+"""The time between reports from which a report that is held back pauses the handler for `PAUSE_SECONDS`."""
+PAUSE_SECONDS = 0.001
 
 _NUMBER = re.compile(r"\d+")
 
@@ -26,7 +29,7 @@ _NUMBER = re.compile(r"\d+")
 class ProgressWriter:
     """The progress reports of one attempt.
 
-    A report that is held back is replaced by the next report, or stored before the
+    A report that is held back is replaced by the next report, or stored with the
     settlement. No timer stores it, because that write could land inside the handler's
     REPEATABLE READ transaction and make its `complete_in` fail.
     """
@@ -48,7 +51,9 @@ class ProgressWriter:
         self._phase: tuple[int, str] | None = None
         """The whole percentage of the last stored report, and its message without numbers."""
         self._stored_at = 0.0
-        self._pending: ProgressUpdate | None = None
+        self._reported_at = 0.0
+        self.pending: ProgressUpdate | None = None
+        """The latest report, if it was held back."""
         attempt.before_settlement.append(self._close)
 
     async def report(self, fraction: float, message: str | None) -> None:
@@ -57,20 +62,24 @@ class ProgressWriter:
         phase = (int(100 * fraction), _NUMBER.sub("", message or ""))
         now = self._clock.monotonic()
         self._reports += 1
+        is_slow = now - self._reported_at >= SLOW_ROW_SECONDS
+        self._reported_at = now
         if self._reports > UNCOALESCED_REPORTS and phase == self._phase and now - self._stored_at < COALESCE_SECONDS:
-            self._pending = update
-            await asyncio.sleep(0)  # A handler that awaits nothing else could not be canceled.
+            self.pending = update
+            # A handler that awaits nothing else could not be canceled. If it blocks between reports,
+            # other tasks would also advance by only one iteration of the loop per report.
+            await asyncio.sleep(PAUSE_SECONDS if is_slow else 0)
             return
-        self._pending = None
+        self.pending = None
         self._phase = phase
         self._stored_at = now  # The handler's other tasks may report during the write.
         await self._save(update)
         self._stored_at = self._clock.monotonic()  # Otherwise, a slow database would get every report.
 
     async def _close(self, result: AttemptResult) -> AttemptResult:
-        # The transaction of `complete_in` locks the run, and then finishes it.
+        # The transaction of `complete_in` has stored the report.
         is_completed = self._attempt.is_completing and result.outcome is Outcome.SUCCEEDED
-        if self._pending is not None and not is_completed:
+        if self.pending is not None and not is_completed:
             with suppress(ActorJobsError):  # The outcome of the attempt must not depend on its progress.
-                await self._save_last(self._pending)
+                await self._save_last(self.pending)
         return result

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import orjson
@@ -12,6 +13,7 @@ from sqlalchemy import text
 
 import actorjobs as aj
 from actorjobs._store.engine.attempts import Attempts, ProgressUpdate
+from actorjobs._worker import progress
 from actorjobs._worker.progress import COALESCE_SECONDS, UNCOALESCED_REPORTS
 from tests.conftest import MakeRuntime
 
@@ -175,7 +177,7 @@ async def test_handler_that_only_reports_progress_can_be_canceled(make_runtime: 
 
 
 @pytest.mark.parametrize("commits", [True, False], ids=["commit", "rollback"])
-async def test_held_back_report_does_not_conflict_with_complete_in(
+async def test_complete_in_stores_the_held_back_report_without_a_conflict(
     make_runtime: MakeRuntime, every_url: str, writes: Writes, commits: bool
 ) -> None:
     level = "SERIALIZABLE" if every_url.startswith("sqlite") else "REPEATABLE READ"
@@ -192,4 +194,24 @@ async def test_held_back_report_does_not_conflict_with_complete_in(
         run = await runtime.runs.wait((await import_rows.dispatch()).id)
     assert run.state == ("succeeded" if commits else "dead_lettered")
     assert writes[UNCOALESCED_REPORTS:] == ([] if commits else [f"Row {ROWS}"])
-    assert run.progress == {"fraction": 0.5, "message": writes[-1]}
+    assert run.progress == {"fraction": 0.5, "message": f"Row {ROWS}"}
+
+
+async def test_report_after_a_slow_row_lets_other_tasks_catch_up(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SteppedClock()
+    pauses: list[float] = []
+
+    async def record(seconds: float) -> None:
+        pauses.append(seconds)
+
+    async def handler(ctx: aj.JobContext) -> None:
+        await report_rows(ctx)
+        monkeypatch.setattr(progress, "asyncio", SimpleNamespace(sleep=record))
+        for seconds in (0.001, 0.02, 0.001):
+            clock.offset += seconds
+            await ctx.progress(0.5, "Row 51")
+
+    await perform(make_runtime, handler, clock=clock)
+    assert pauses == [0, progress.PAUSE_SECONDS, 0]

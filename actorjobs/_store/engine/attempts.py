@@ -243,14 +243,20 @@ class Attempts:
         held = self._context.dialect.running_attempts(connection, [fence.run_id for fence in unwritten])
         return {fence: RowLocked() for fence in unwritten if (fence.run_id, fence.attempt, fence.owner) in held}
 
-    async def settle_in(self, settlements: Sequence[Settlement], tx: Transaction) -> Sequence[RunState | None]:
-        """Settle attempts in the caller's transaction.
+    async def settle_in(
+        self, settlements: Sequence[Settlement], tx: Transaction, reports: Sequence[ProgressUpdate] = ()
+    ) -> Sequence[RunState | None]:
+        """Settle attempts in the caller's transaction, after storing their last progress reports.
 
         Returns:
             The new state of each run, or `None` if its fencing token is stale.
         """
 
         def work(connection: Connection) -> Sequence[RunState | None]:
+            for fence, _, text in sorted(reports, key=lambda report: report[0].run_id):
+                progress = self._context.cipher.encrypt(fence.job, fence.run_id, text)
+                values = {"progress": progress, "progress_at": self._context.dialect.now_in_sql()}
+                connection.execute(update(runs).where(*fence_conditions(fence)).values(values))
             states = self._context.dialect.settle(connection, settlements)
             if selected := self._result_hook.select(settlements):
                 self._result_hook.apply(connection, selected)
