@@ -6,13 +6,14 @@ import asyncio
 import inspect
 import logging
 from collections.abc import AsyncGenerator, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, cast
 from weakref import WeakValueDictionary
 
 from anyio import CancelScope
 
+from actorjobs._support import platform
 from actorjobs._support.annotations import get_signature
 from actorjobs._tasks import guard_cancellation, start_task
 from actorjobs.errors import InvalidOption
@@ -50,6 +51,10 @@ def check_context(factory: object) -> None:
         raise InvalidOption(f"{_EXPECTED}, got a function that requires some: {error}.") from None
 
 
+def _is_in_app_context() -> bool:
+    return _enclosing.get() is not None
+
+
 class AppContext:
     """A wrapper that enters and exits a context manager in one dedicated task.
 
@@ -84,6 +89,7 @@ class AppContext:
         Raises:
             asyncio.CancelledError: This call was canceled.
         """
+        platform.reset_sigterm_in_forks(_is_in_app_context)  # The context may use a process pool.
         entered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         context = copy_context() if self._inherited is None else self._inherited
         self._task = task = start_task(self._hold_open(entered), name="app context", context=context)
@@ -151,15 +157,21 @@ class InlineAppContexts:
     def __init__(self) -> None:
         self._by_loop = WeakValueDictionary[asyncio.AbstractEventLoop, _SharedContext]()
 
-    def use(self, factory: AppFactory | None) -> AbstractAsyncContextManager[AppContext]:
-        """Return a context manager that keeps the application context open."""
+    def use(self, factory: AppFactory | None, holder: AsyncExitStack | None) -> AbstractAsyncContextManager[AppContext]:
+        """Return a context manager that keeps the application context open.
+
+        Once entered, the application context also stays open until `holder` exits.
+        """
         if factory is None:
             return nullcontext(AppContext(None))
         if (enclosing := _enclosing.get()) is not None:
             context, task = enclosing
             if context.factory is factory and not task.done():
                 return nullcontext(context)  # The context's own code would otherwise wait for itself.
-        return self._by_loop.setdefault(asyncio.get_running_loop(), _SharedContext()).use(factory)
+        shared = self._by_loop.setdefault(asyncio.get_running_loop(), _SharedContext())
+        if holder is not None:
+            shared.hold(holder)
+        return shared.use(factory)
 
 
 class _SharedContext:
@@ -169,6 +181,14 @@ class _SharedContext:
         self._lock = asyncio.Lock()
         self._users = 0
         self._context = AppContext(None)
+        self._holder: AsyncExitStack | None = None
+
+    def hold(self, holder: AsyncExitStack) -> None:
+        """Count `holder` as a user until it exits, without entering the context."""
+        if holder is not self._holder:
+            self._holder = holder
+            self._users += 1
+            holder.push_async_callback(self._release)
 
     @asynccontextmanager
     async def use(self, factory: AppFactory) -> AsyncGenerator[AppContext]:
@@ -182,8 +202,11 @@ class _SharedContext:
                     await self._context.start()
             yield self._context
         finally:
-            self._users -= 1
-            if self._users == 0:
-                with CancelScope(shield=True):
-                    async with self._lock:
-                        await self._context.stop()
+            await self._release()
+
+    async def _release(self) -> None:
+        self._users -= 1
+        if self._users == 0:
+            with CancelScope(shield=True):
+                async with self._lock:
+                    await self._context.stop()

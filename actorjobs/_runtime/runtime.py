@@ -1012,9 +1012,10 @@ class Runtime(DispatchMixin, Dispatcher):
         `isolation=` is ignored. Exceptions from the handler propagate to the caller.
 
         The runtime need not be open. Unless a worker has entered `context=`, this
-        method enters it, and exits it after the call. Concurrent and nested calls on
-        one event loop share the context until the last call ends. Exceptions from
-        entering or exiting it propagate too.
+        method enters it. On an open runtime's own event loop, the context then stays
+        open until the runtime closes. Elsewhere, the calls that overlap on one event
+        loop share it, and the last one exits it. Exceptions from entering or exiting
+        it propagate too.
 
         Args:
             envelope: The envelope to perform.
@@ -1044,7 +1045,10 @@ class Runtime(DispatchMixin, Dispatcher):
         caller = running_context()
         if caller is not None and is_child() and self._has_job(caller.job):  # The child has entered the context.
             return await perform(app=caller.app, variables=copy_context())
-        async with self._inline_contexts.use(self._options.app) as app_context:
+        holder = None
+        if self._opened is not None and self._opened.loop is asyncio.get_running_loop():
+            holder = self._opened.inline_holder  # The rest of the process may use what the context would close.
+        async with self._inline_contexts.use(self._options.app, holder) as app_context:
             return await perform(app=app_context.value, variables=app_context.copy_context())
 
 

@@ -93,9 +93,8 @@ def application(sqlite_url: str) -> Application:
 async def test_perform_envelope_enters_the_context_unless_a_worker_has(application: Application) -> None:
     with aj.tenant("acme"):
         await application.perform("nest")
-    async with application.runtime.client():
-        with pytest.raises(LookupError):
-            await application.perform("fail")
+    with pytest.raises(LookupError):
+        await application.perform("fail")
     assert application.events == ["enter", "inner in eu", "nest in eu", "exit", "enter", "exit"]
     assert region.get() == "unset"
 
@@ -103,6 +102,51 @@ async def test_perform_envelope_enters_the_context_unless_a_worker_has(applicati
     async with application.runtime:
         await application.perform("work")
         assert application.events == ["enter", "work in eu"]
+
+
+async def test_open_runtime_keeps_the_context_until_it_closes(application: Application) -> None:
+    for _ in range(2):
+        async with application.runtime.client():
+            assert application.events == []
+            with pytest.raises(LookupError):
+                await application.perform("fail")
+            await application.perform("nest")
+            assert application.events == ["enter", "inner in eu", "nest in eu"]
+        assert application.events[3:] == ["exit"]
+        application.events.clear()
+
+
+async def test_open_runtime_does_not_keep_the_context_of_another_loop(application: Application) -> None:
+    async with application.runtime.client():
+        await asyncio.to_thread(asyncio.run, application.perform("work"))
+        assert application.events == ["enter", "work in eu", "exit"]
+
+
+async def test_call_that_outlasts_the_runtime_exits_the_context(application: Application) -> None:
+    async with application.runtime.client():
+        call = asyncio.create_task(application.perform("wait"))
+        await application.perform("work")
+    application.resume.set()
+    await call
+    assert application.events == ["enter", "work in eu", "wait in eu", "exit"]
+
+
+async def test_kept_context_can_dispatch_while_it_exits(sqlite_url: str) -> None:
+    @aj.job("context:flush")
+    async def flush() -> None: ...
+
+    @asynccontextmanager
+    async def flush_on_exit() -> AsyncGenerator[None]:
+        await runtime.perform_envelope(flush.envelope())
+        yield
+        runs.append(await flush.dispatch())
+
+    runs: list[object] = []
+    runtime = aj.Runtime(jobs=[flush], context=flush_on_exit, store=sqlite_url)
+    async with runtime.client():
+        await runtime.perform_envelope(flush.envelope())
+        assert runs == []
+    assert len(runs) == 1
 
 
 async def test_concurrent_calls_share_the_context_until_the_last_ends(application: Application) -> None:

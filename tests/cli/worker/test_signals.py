@@ -1,4 +1,4 @@
-"""Forks in handlers, and process managers that signal every process."""
+"""Forks in handlers and in the application context, and process managers that signal every process."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
 
 APP = """
 import asyncio, multiprocessing, os, pathlib, signal, sys, time
+from contextlib import asynccontextmanager
 import actorjobs as aj
 
 if os.environ.get("LOOP") == "asyncio":
@@ -47,7 +48,14 @@ def hold() -> None:
     signal.raise_signal(signal.SIGINT)
     assert received
 
-runtime = aj.Runtime(jobs=[plain, isolated, hold], grace=60)
+@asynccontextmanager
+async def context():
+    assert terminate_fork() == -signal.SIGTERM
+    if __name__ != "__main__":  # Unlike `to_thread`, this passes no context variables.
+        assert await asyncio.get_running_loop().run_in_executor(None, terminate_fork) == -signal.SIGTERM
+    yield
+
+runtime = aj.Runtime(jobs=[plain, isolated, hold], context=context, grace=60)
 
 async def main():
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, print, "Shutting down")
