@@ -221,3 +221,31 @@ async def test_api_rejects_a_flag_that_does_not_apply(users: Users, path: str, b
     run = await finish(users, (await send.dispatch("bob")).id)
     response = await users.request("POST", "/api/v1" + path.format(run.id), body)
     assert (response.status_code, bool(re.search("again|children|force", response.text))) == (422, True)
+
+
+async def test_support_role_cannot_run_anything_again(users: Users) -> None:
+    done = await finish(users, (await send.dispatch("ann")).id)
+    await finish(users, (await send.dispatch("bob")).id)
+    selection = {"action": "replay", "q": "job:mail:send", "scope": "all"}
+    users.switch(role="support")
+    assert await read_flags(users, f"/runs/{done.id}") == {"": []}
+    assert re.findall(r'<button name="(\w+)"', await users.shop.text("/runs/bulk", **selection)) == ["force"]
+    await read(users, "/runs/bulk", 403, again="true", **selection)
+    for path, body in (
+        (f"/runs/{done.id}/replay", {"again": "true"}),
+        (f"/api/v1/runs/{done.id}/replay", {"again": True}),
+        ("/runs/bulk", {"again": "true", **selection}),
+        ("/runs/bulk", {"again": "true", "action": "replay", "id": done.id}),
+        ("/api/v1/bulk", {"again": True, "action": "replay", "q": "job:mail:send"}),
+    ):
+        response = await users.request("POST", path, body)
+        assert (response.status_code, "dispatch" in response.text) == (403, True), path
+    outages.clear()
+    await apply(users, **selection)
+    await finish_all(users)
+    assert sent == ["ann", "bob"]
+
+    users.switch(permissions=["view", "retry", "dispatch"])
+    await users.shop.post(f"/runs/{done.id}/replay", again="true")
+    await finish_all(users)
+    assert sent == ["ann", "bob", "ann"]

@@ -352,6 +352,7 @@ async def replay_run(ctx: RequestContext) -> Any:
     require(ctx.user, "retry")
     run = await ctx.data.run(ctx.request.path_params["id"])
     body = await _parse_body(ctx, ReplayBody)
+    actions.require_flags(ctx, _list_flags(body))
     options = body.model_dump(exclude={"payload"})
     if body.payload is None:
         replay = await ctx.runtime.runs._replay_one(run.id, **options)  # pyright: ignore[reportPrivateUsage]

@@ -40,7 +40,7 @@ async def confirm_or_start_operation(ctx: RequestContext) -> Response:
         "bulk.html",
         action=action.name,
         flags=action.flags,
-        overrides=ACTIONS[action.name].bulk_flags,
+        overrides=actions.allowed_flags(ctx.user, ACTIONS[action.name].bulk_flags),
         q=query,
         ids=action.ids,
         has_state=get_term(query, "state") is not None,

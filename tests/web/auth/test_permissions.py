@@ -85,6 +85,13 @@ async def test_each_change_requires_exactly_its_permissions(shop: Shop, users: U
         assert (await users.request(method, path, body)).status_code != 403, path
 
 
+async def test_running_a_succeeded_run_again_requires_dispatch(shop: Shop, users: Users) -> None:
+    path = f"/api/v1/runs/{(await shop.finished_run(1)).id}/replay"
+    for role, status in (("support", 403), ("operator", 200)):
+        users.switch(role=role)
+        assert (await users.request("POST", path, {"again": True})).status_code == status
+
+
 @pytest.mark.slow
 async def test_support_role_can_replay_but_not_pause_or_delete(shop: Shop, users: Users) -> None:
     run = await shop.finished_run(-1)
