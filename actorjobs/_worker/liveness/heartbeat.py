@@ -13,6 +13,7 @@ from contextlib import AsyncExitStack, suppress
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
 from actorjobs._worker.liveness.lease import Lease, Write
+from actorjobs._worker.liveness.log_relay import LogRelay
 from actorjobs._worker.liveness.loop_monitor import TICK_SECONDS, LoopMonitor
 from actorjobs._worker.subprocesses import stop_subprocesses
 
@@ -44,6 +45,7 @@ class Heartbeat:
         self._delegated: Future[int | None] | None = None
         self._started = Future[None]()
         self._stopping = Future[None]()
+        self._log_relay = LogRelay()
         self._thread = threading.Thread(target=self._run_thread, name="actorjobs-heartbeat", daemon=True)
 
     async def start(self) -> None:
@@ -69,6 +71,7 @@ class Heartbeat:
     # The methods below run in the heartbeat thread.
 
     def _run_thread(self) -> None:
+        self._log_relay.start()
         try:
             asyncio.run(self._run())
         except Exception as error:
@@ -76,6 +79,8 @@ class Heartbeat:
                 logger.exception("The heartbeat thread failed to shut down")
             else:
                 self._started.set_exception(error)
+        finally:
+            self._log_relay.stop()
 
     async def _run(self) -> None:
         stopping = asyncio.wrap_future(self._stopping)
@@ -131,6 +136,7 @@ class Heartbeat:
                 await store.workers.set_blocking_run(owner, culprit[0])
         if self._exit_when_stuck:
             stop_subprocesses()
+            self._log_relay.stop()
             os._exit(EXIT_STUCK)
         while self._monitor.is_stuck and not self._stopping.done():
             self._lease.check()  # The lease guard cannot run, so surrender from here.

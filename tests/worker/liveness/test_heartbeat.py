@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import threading
 import time
 from collections.abc import AsyncGenerator, Callable
@@ -18,7 +19,7 @@ from actorjobs._model.run import new_id
 from actorjobs._store.engine.workers import Workers
 from actorjobs._store.store import Store, open_store
 from actorjobs._tasks import run_in_new_loop
-from actorjobs._worker.liveness import heartbeat, loop_monitor
+from actorjobs._worker.liveness import heartbeat, log_relay, loop_monitor
 from actorjobs._worker.liveness.lease import Lease
 from actorjobs._worker.liveness.lock_file import read_lock
 from tests.support.waiting import TIMEOUT_SECONDS, until
@@ -114,6 +115,38 @@ async def test_stuck_loop_names_its_run_and_surrenders_until_it_recovers(
         assert exits == (["subprocesses", heartbeat.EXIT_STUCK] if is_dedicated else [])
         await until(lambda: lease.claiming_owner)
         assert [worker.blocking_run_id for worker in await store.workers.list()] == [None]
+
+
+async def test_stalled_log_stops_neither_the_heartbeats_nor_the_exit(
+    store: Store, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def fail(*_args: Any, **_status: Any) -> int:
+        raise aj.StoreUnavailable("The connection was lost.")
+
+    def has_renewed() -> bool:
+        clock._elapsed += 0.1
+        return lease.last_error is None
+
+    exits: list[int] = []
+    caplog.set_level(logging.INFO, "sqlalchemy.engine")
+    monkeypatch.setattr(heartbeat, "stop_subprocesses", lambda: None)
+    monkeypatch.setattr(loop_monitor, "WARN_AFTER_SECONDS", 0.001)
+    assert caplog.handler.lock is not None
+    async with beating(store, clock, exit_when_stuck=True) as lease:
+        # A log call that blocks the loop holds this lock.
+        with monkeypatch.context() as stuck, caplog.handler.lock:
+            with monkeypatch.context() as outage:
+                outage.setattr(Workers, "heartbeat", fail)
+                clock._elapsed += 5
+                block_until(lambda: lease.last_error)
+            block_until(has_renewed)
+            stuck.setattr("os._exit", exits.append)
+            stuck.setattr(log_relay, "FLUSH_TIMEOUT", 0)
+            stuck.setattr(loop_monitor, "STUCK_AFTER_SECONDS", 0.02)
+            block_until(lambda: exits)
+        await until(lambda: "Abandoning its runs" in caplog.text)
+    assert exits[0] == heartbeat.EXIT_STUCK
+    assert "Failed to renew the lease" in caplog.text
 
 
 async def test_hung_main_store_gets_one_heartbeat_which_is_canceled_at_shutdown(
