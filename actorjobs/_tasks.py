@@ -379,7 +379,8 @@ class Periodic:
     fraction of the delay.
 
     Each consecutive failure doubles the delay, up to `MAX_BACKOFF`. A call that takes
-    longer than `CALL_TIMEOUT` is canceled and counts as a failure.
+    longer than `CALL_TIMEOUT` is canceled and counts as a failure. A successful call
+    clears the last error, unless `is_failing()` returns `True`.
     """
 
     def __init__(
@@ -391,9 +392,11 @@ class Periodic:
         clock: Clock,
         random: Random,
         jitter: float = 0.1,
+        is_failing: Callable[[], bool] = lambda: False,
     ) -> None:
         self.name = name
         self._fn = fn
+        self._is_failing = is_failing
         self._interval = Exponential(interval, cap=interval, jitter=jitter)
         self._backoff = Exponential(min(interval, MAX_BACKOFF), cap=MAX_BACKOFF, jitter=jitter)
         self._clock = clock
@@ -412,7 +415,7 @@ class Periodic:
 
     @property
     def last_error(self) -> str | None:
-        """The error from the latest call, or `None` if it succeeded."""
+        """The latest error, or `None` once it has been cleared."""
         return self._log.last_error
 
     def start(self) -> None:
@@ -463,7 +466,8 @@ class Periodic:
             self.calls += 1
             self.last_seconds = self._clock.monotonic() - started_at
         self._consecutive_failures = 0
-        self._log.clear()
+        if not self._is_failing():
+            self._log.clear()
         return result
 
 

@@ -24,9 +24,13 @@ def expiry_task(services: Services) -> MaintenanceTask:
 
 def retention_task(services: Services, retention: Mapping[RunState, float | None]) -> MaintenanceTask:
     """Return the task that deletes finished runs after `retention[state]` seconds."""
-    purge = partial(_purge, services, retention)
     return MaintenanceTask(
-        "retention", RETENTION_INTERVAL, purge, leader_only=True, virtual_interval=VIRTUAL_RETENTION_INTERVAL
+        "retention",
+        RETENTION_INTERVAL,
+        partial(_purge, services, retention),
+        leader_only=True,
+        virtual_interval=VIRTUAL_RETENTION_INTERVAL,
+        is_failing=lambda: services.store.retention.is_failing,
     )
 
 

@@ -52,6 +52,8 @@ class MaintenanceTask:
 
     If so, a virtual clock pauses after each attempt, so that the task can run.
     """
+    is_failing: Callable[[], bool] = lambda: False
+    """Whether the last error still applies, because later calls have only done other work."""
 
 
 class Maintenance:
@@ -82,7 +84,12 @@ class Maintenance:
         for task in tasks:
             run = partial(self._run_on_demand if task.on_demand else self._run, task)
             self.periodics[task.name] = Periodic(
-                name=task.name, fn=run, interval=task.interval, clock=self._clock, random=self._random
+                name=task.name,
+                fn=run,
+                interval=task.interval,
+                clock=self._clock,
+                random=self._random,
+                is_failing=partial(self._is_failing, task),
             )
 
     @property
@@ -149,9 +156,13 @@ class Maintenance:
         return await self._run(task)
 
     async def _run(self, task: MaintenanceTask) -> bool | float | None:
-        if task.leader_only and not self._lease.is_leader:
-            return None
-        return await task.run()
+        return await task.run() if self._is_responsible(task) else None
+
+    def _is_failing(self, task: MaintenanceTask) -> bool:
+        return self._is_responsible(task) and task.is_failing()
+
+    def _is_responsible(self, task: MaintenanceTask) -> bool:
+        return self._lease.is_leader or not task.leader_only
 
 
 async def throttle(clock: Clock, started_at: float, *, share: float) -> None:

@@ -111,6 +111,25 @@ async def test_unreadable_table_stops_no_other_sweep_on_postgres(postgres_url: s
             await rename_table("hidden", backlog.name)
 
 
+@pytest.mark.parametrize("remedy", ["repair", "delete by hand"])
+async def test_retention_is_failing_until_the_failed_sweep_succeeds(
+    store: Store, monkeypatch: pytest.MonkeyPatch, remedy: str
+) -> None:
+    await add_batches(store, 1, members=1)
+    await add_runs(store, 3)
+    with monkeypatch.context() as fault:
+        fault.setattr(Retention, "_delete_batches", time_out)
+        with pytest.raises(aj.StoreUnavailable):
+            await purge(store, KEEP_NOTHING)
+        assert await purge(store, KEEP_NOTHING) == 3
+    assert store.retention.is_failing
+    if remedy == "delete by hand":
+        async with store.engine.begin() as connection:
+            await connection.execute(batches.delete())
+    await purge(store, KEEP_NOTHING)
+    assert not store.retention.is_failing
+
+
 async def test_failing_sweep_stops_no_other(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Retention, "_delete_batches", time_out)
     await add_batches(store, 1, members=1)

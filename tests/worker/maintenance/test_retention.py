@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import logging
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import RunFilter, RunState
+from actorjobs._runtime.internals import get_store
+from actorjobs._store.retention import Retention
 from actorjobs._store.store import open_store
-from actorjobs._support.clock import VirtualClock
+from actorjobs._support.clock import SystemClock, VirtualClock
 from actorjobs._worker.liveness.lease import Lease
 from actorjobs._worker.maintenance import retention
 from actorjobs._worker.maintenance.statistics import BacklogRecorder
 from actorjobs._worker.maintenance.task import Maintenance
+from actorjobs.errors import StoreUnavailable
+from tests.conftest import MakeRuntime
 from tests.store.conformance.support import cancel_run, envelope, insert_runs
 from tests.support.services import core_on
+from tests.support.waiting import until
 
 KEEP: dict[RunState, float | None] = dict.fromkeys(TERMINAL, 60.0)
 
@@ -84,3 +91,34 @@ async def test_one_worker_records_the_backlog_once_a_minute(tmp_path: Path) -> N
     for lease in leases:
         await lease.release(store)
     await store.close()
+
+
+async def test_failing_sweep_keeps_its_error_while_the_worker_leads(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def refuse(*_args: object) -> None:
+        raise StoreUnavailable("A foreign key refers to the run.")
+
+    async def call_again() -> None:
+        calls = periodic.calls
+        periodic.run_soon()
+        await until(lambda: periodic.calls > calls)
+
+    caplog.set_level(logging.INFO)
+    monkeypatch.setattr(Retention, "_delete_runs", refuse)
+    async with make_runtime().client() as runtime, AsyncExitStack() as stack:
+        store = get_store(runtime)
+        await cancel_run(store, *await insert_runs(store, envelope()))
+        lease = Lease(clock=SystemClock())
+        services = core_on(store, SystemClock())
+        maintenance = Maintenance(services, lease)
+        maintenance.add(retention.retention_task(services, dict.fromkeys(TERMINAL, -1.0)))
+        periodic = maintenance.periodics["retention"]
+        maintenance.start(stack)
+        await until(lambda: maintenance.errors)
+        await call_again()
+        assert "A foreign key" in maintenance.errors["retention"]
+        assert (periodic.failures, "recovered" in caplog.text) == (1, False)
+        lease._rank = 1
+        await call_again()
+        assert maintenance.errors == {}
