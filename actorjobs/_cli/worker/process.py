@@ -375,6 +375,7 @@ class _WorkerProcess:
 
     def _watch_signals(self, parent_pipe: int | None) -> None:
         loop = asyncio.get_running_loop()
+        platform.reset_sigterm_in_forks(None)  # The application may use a process pool before the worker starts.
         platform.on_stop_signal(lambda: self._on_signal(has_parent=parent_pipe is not None))
         if parent_pipe is not None:
             threading.Thread(
