@@ -65,6 +65,8 @@ MAX_PURGE_WAIT = 30.0
 """The seconds for which a purge may delay the exit of a burst worker."""
 IDLE_CHECK_INTERVAL = 0.05
 UNHEALTHY_IDLE_CHECKS = 200
+MAX_UNFINISHED_RUNS = 100_000
+"""The number of runs that a burst worker remembers, so that its totals count their next attempts only once."""
 OVER_MEMORY = b"m"
 """The supervisor's notice that it is restarting the process for its memory use."""
 FORCE_STOP = b"f"
@@ -248,6 +250,9 @@ class _RunTotals(Subscriber):
         self._unfinished[settlement.claim.run_id] = settlement.outcome in FAILURES
         if state in TERMINAL:
             self._finished[self._unfinished.pop(settlement.claim.run_id)] += 1
+        elif len(self._unfinished) > MAX_UNFINISHED_RUNS:  # They may finish elsewhere, or days later.
+            self._finished.update(self._unfinished.values())
+            self._unfinished.clear()
 
     def log(self) -> None:
         has_failed = self._finished + Counter(self._unfinished.values())

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from heapq import heapify, heappop, heappush
+from heapq import heapify, heappop, heappush, nlargest
+from operator import itemgetter
 from typing import NamedTuple
 
 from actorjobs._jobs.limits.partition_key import PartitionKey
@@ -62,9 +63,9 @@ class FairQueueState:
         self.virtual_time = choice.virtual_time
         self.fairness_times |= choice.fairness_times
         if len(self.fairness_times) > MAX_FAIRNESS_KEYS:
-            self.fairness_times = {
-                fairness_key: time for fairness_key, time in self.fairness_times.items() if time > self.virtual_time
-            }
+            # Keys that are each served once never advance the virtual time, so all of them may have a lead.
+            latest = nlargest(MAX_FAIRNESS_KEYS // 2, self.fairness_times.items(), key=itemgetter(1))
+            self.fairness_times = {fairness_key: time for fairness_key, time in latest if time > self.virtual_time}
         if len(self.holder_ids) > MAX_HOLDER_IDS:  # Runs that were canceled or claimed elsewhere accumulate.
             self.holder_ids.clear()
         self.holder_ids.update(choice.holder_ids)

@@ -33,6 +33,8 @@ from actorjobs._store.schema.tables import limit_keys
 from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.database import RestartTransaction
 
+MAX_CONTENDED_KEYS = 10_000
+
 _CLOSED = Rule(is_paused=True)
 
 
@@ -116,6 +118,8 @@ class KeyLocks:
             errors = self._context.backend.errors
             if errors.code(error) not in errors.brief_lock_timeout:
                 raise
+            if len(self._contended) > MAX_CONTENDED_KEYS:  # Keys that are never used again accumulate.
+                self._contended.clear()
             self._contended.update(keys)  # The error does not identify the key.
             raise KeysLocked from None
 

@@ -11,7 +11,7 @@ from actorjobs._store.reports import WorkerInfo
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs._worker.liveness.lease import Lease
-from actorjobs._worker.liveness.lock_file import find_stale_locks, read_lock, remove_lock_file
+from actorjobs._worker.liveness.lock_file import find_stale_locks, list_locks, read_lock, remove_lock_file
 
 SEARCH_SECONDS = 30.0
 
@@ -41,7 +41,7 @@ class FailureDetector:
         if not self._lease.is_polling_leader:
             if unlocked := find_stale_locks(self._checked_locks):
                 await self._judge(unlocked)
-                self._checked_locks.update(unlocked)
+                self._checked_locks = self._checked_locks.union(unlocked) & list_locks()
             return bool(unlocked)
         peers = await self._judge(None) if has_peers else set[str]()
         if peers != self._peers:

@@ -90,6 +90,11 @@ def _lock(file: BinaryIO) -> bool:
     return platform.HAS_FILE_LOCKS
 
 
+def list_locks() -> set[str]:
+    """Return the owners of all lock files."""
+    return {path.stem for path in lock_directory().glob("*.lock")}
+
+
 def find_stale_locks(exclude: Container[str]) -> list[str]:
     """Return the owners of up to `MAX_STALE_LOCKS` lock files that no process holds."""
     owners: list[str] = []

@@ -73,3 +73,12 @@ def test_run_keeps_its_turn_until_it_starts_but_not_against_a_higher_priority() 
     assert choice.run_ids == ["4", "2", "1", "3"]
     state.record(choice)
     assert not state.holder_ids
+
+
+def test_keys_that_never_repeat_are_forgotten_but_the_largest_lead_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fairness, "MAX_FAIRNESS_KEYS", 4)
+    state = FairQueueState(fairness_times={"busy": 9.0})
+    for number in range(20):
+        state.record(choose({partition(f"once-{number}"): ["1"]}, Capacity(1, {}), state))
+        assert len(state.fairness_times) <= 4
+    assert state.get_virtual_time("busy") == 9.0

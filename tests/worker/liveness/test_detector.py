@@ -79,6 +79,16 @@ async def test_follower_checks_each_stale_lock_file_once(
     assert [await detector.check() for _ in range(3)] == [True, True, False]
 
 
+async def test_follower_forgets_the_lock_files_that_are_gone(detector: FailureDetector, lease: Lease) -> None:
+    lease._rank = MAX_LEADERS
+    for number in range(3):
+        lock_file = LockFile(f"another-store-{number}")
+        lock_file.close()
+        assert await detector.check()
+        lock_file.path.unlink()
+    assert detector._checked_locks == {"another-store-2"}
+
+
 async def test_burst_worker_waits_only_for_silent_workers_with_its_runs(lease: Lease, store: Store) -> None:
     await store.workers.register(worker("peer"))
     queue = (await claim_new_run(store, "peer")).queue
