@@ -36,7 +36,8 @@ NOT_REPEATABLE = Refusal("It has already been replayed.")
 SUCCEEDED = Refusal("It has succeeded.", override="again")
 MUST_RESUME = Refusal(
     "Some of its steps have taken effect. Use `runs retry` to resume it. To start over, cancel it, so that it "
-    "compensates, and then replay it by its ID."
+    "compensates, and then replay it by its ID. If its handler has no compensation, undo its steps yourself instead, "
+    "and dispatch the job with a new idempotency key."
 )
 COMPENSATED = Refusal("It has compensated, so it can only start over, with `runs replay` and its ID.")
 AWAITED_RUN_FAILED = Refusal("A run that it awaited has failed, and must be recovered first.")
