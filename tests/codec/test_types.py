@@ -468,7 +468,64 @@ def test_secret_with_a_custom_serializer_round_trips(model: Any) -> None:
 
 def test_rejects_serializer_that_returns_asterisks() -> None:
     message = error_message(lambda: make_codec(Hiding).encode(Hiding(key=SecretStr(SECRET))))
-    assert "contains a secret that is serialized as asterisks" in message
+    assert message.startswith("payload.key is a secret that is serialized as asterisks")
+
+
+@pytest.mark.parametrize("secret", [SecretStr(SECRET), SecretBytes(b"\xff"), Secret[int](7)])
+@pytest.mark.parametrize(
+    ("annotation", "wrap", "path"),
+    [
+        (dict[str, Any], lambda secret: {"key": secret}, "result.key"),
+        (dict, lambda secret: {"keys": {secret}}, "result.keys[0]"),
+        (list[object] | None, lambda secret: [1, (secret,)], "result[1][0]"),
+        (Loose, lambda secret: Loose(value=secret), "result.value"),
+        (Any, lambda secret: Loose(value=secret), "result.value"),
+    ],
+)
+def test_rejects_secret_whatever_its_annotation(annotation: Any, wrap: Any, path: str, secret: object) -> None:
+    codec = TypeCodec(annotation, what="result", allow_untyped=True)
+    message = error_message(lambda: codec.encode_text(wrap(secret)))
+    assert message.startswith(f"{path} is a secret that is serialized as asterisks")
+    assert SECRET not in message
+    assert f"{path} is a secret" in error_message(lambda: codec.encode_many([wrap(secret)]))
+
+
+@pytest.mark.parametrize("annotation", [Loose, Any])
+def test_rejects_secret_as_a_key(annotation: Any) -> None:
+    codec = TypeCodec(annotation, what="result", allow_untyped=True)
+    message = error_message(lambda: codec.encode(Loose(value={SecretStr(SECRET): 1})))
+    assert message.startswith("result.value has a key that is a secret")
+    assert codec.encode(Loose(value={"**********": 1}))[0]["value"] == {"**********": 1}
+
+
+def test_rejects_secret_in_an_iterator() -> None:
+    codec = TypeCodec(list[Any], what="result", allow_untyped=True)
+    assert error_message(lambda: codec.encode([iter([SecretStr(SECRET)])])).startswith("result[0] is of type")
+
+
+class Commented(Revealing):
+    note: str
+
+
+class Reshaped(BaseModel):
+    key: SecretStr
+    note: str
+
+    @model_serializer
+    def write(self) -> list[str]:
+        return ["v1", self.key.get_secret_value(), self.note]
+
+    @model_validator(mode="before")
+    @classmethod
+    def read(cls, data: Any) -> Any:
+        return {"key": data[1], "note": data[2]} if isinstance(data, list) else data
+
+
+@pytest.mark.parametrize("model", [Commented, Reshaped])
+@pytest.mark.parametrize("key", [SECRET, "a**********z"])
+def test_asterisks_beside_or_in_a_revealed_secret_are_just_text(model: Any, key: str) -> None:
+    received = round_trip(model, model(key=SecretStr(key), note="**********"))
+    assert (received.key.get_secret_value(), received.note) == (key, "**********")
 
 
 def test_asterisks_in_a_type_without_secrets_are_just_text() -> None:
