@@ -267,7 +267,7 @@ def test_a_result_is_stored_and_read_back_typed(annotation: Any, value: Any, tex
         (Any, object(), "result is of type object, which cannot"),
         (Any, b"x", "result is of type bytes, which cannot"),
         (Any, {"a": {SECRET}}, "result.a is of type set, which cannot"),
-        (bytes, b"\xff", "result is of type bytes, which cannot"),
+        (dict[str, Any], {"a": b"\xff"}, "result.a is of type bytes, which cannot"),
         (str, SECRET * 20_000, "Expected result to be at most 262,144 bytes as JSON, got 280,002."),
         (str, SECRET + "\x00", "result contains a NUL"),
     ],
