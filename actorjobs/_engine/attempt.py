@@ -21,7 +21,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from actorjobs._engine.handler_call import HandlerCall, Location
-from actorjobs._engine.outcome import CallResult
+from actorjobs._engine.outcome import CallResult, is_result_dropped
 from actorjobs._jobs.actor import Actor
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.handler.context import JobContext, Signal, Supervisor, get_internals
@@ -95,6 +95,8 @@ class RunningAttempt:
     """The attempts that share this attempt's call, if it performs a chunk."""
     advanced: frozenset[str] = frozenset()
     """The sources of the attempt's new progress. See `record_progress`."""
+    has_dropped_result = False
+    """Whether the handler returned a value after `complete_in` had stored `None`."""
     recorded_timeout: float | None = None
     """The value of `Settlement.timeout`. A durable job applies it to each step instead of the call."""
 
@@ -195,7 +197,9 @@ class RunningAttempt:
         result = await self.call.run(work, self.ctx, variables)
 
         if self._completion is not None and not isinstance(result, BaseException):
-            result = await self._completion()
+            confirmed = await self._completion()
+            self.has_dropped_result = is_result_dropped(result, confirmed)
+            result = confirmed
         supervisor = self.supervisor
         if supervisor is not None:
             return supervisor.conclude(result)

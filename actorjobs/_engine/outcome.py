@@ -89,6 +89,12 @@ def postponed(error: BaseException, delay: float = MISSING_KEY_DELAY) -> Attempt
     return AttemptResult(outcome=Outcome.SNOOZED, delay=delay, error=truncate_error(error))
 
 
+def is_result_dropped(returned: AttemptResult, completed: CallResult) -> bool:
+    """Return `True` if the handler returned a value, but its `complete_in` has committed `None`."""
+    has_value = returned.value is not None or returned.error is not None  # The error is that of an invalid value.
+    return has_value and isinstance(completed, AttemptResult) and completed.value is None
+
+
 def classify(error: BaseException, reason: CancelReason | None, budget: RetryBudget) -> AttemptResult:
     """Return an attempt's result, given its error and any cancellation reason.
 
