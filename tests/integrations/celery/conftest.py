@@ -98,12 +98,17 @@ class Shop:
         options = ("--concurrency=2", "--without-gossip", "--without-mingle", "--loglevel=ERROR")
         return self.start("celery", "-A", "shop.celery:app", "worker", *options)
 
-    def start_migrated(self, store: str) -> None:
-        """Generate jobs from the tasks, and start a worker and a bridge for them."""
+    def start_migrated(self, store: str, runtime_options: str = "") -> None:
+        """Generate jobs from the tasks, and start a worker and a bridge for them.
+
+        `runtime_options` is source code to add to the arguments of the generated runtime.
+        """
         moved = self._log.with_name("moved.py")
         assert (
             self.start("actorjobs", "migrate", "celery", "shop.celery:app", f"--to={moved}").wait(TIMEOUT_SECONDS) == 0
         )
+        source = moved.read_text(encoding="utf-8")
+        moved.write_text(source.replace("aj.Runtime(", f"aj.Runtime({runtime_options}"), encoding="utf-8")
         self.environment["PYTHONPATH"] += f"{os.pathsep}{moved.parent}"
         self.environment["ACTORJOBS_STORE_URL"] = store
         self.start("actorjobs", "worker", "moved:runtime")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
+from functools import cache
 from inspect import Parameter
 from typing import Any, Final
 
@@ -12,8 +13,6 @@ from celery import Task
 from actorjobs.integrations.celery._fields import decode_value
 
 _POSITIONAL: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
-_CALL: Final[Any] = vars(Task)["__call__"]
-_BEFORE: Final[Any] = vars(Task)["before_start"]
 _ANY_CALL: Final = inspect.Signature(
     [Parameter("args", Parameter.VAR_POSITIONAL), Parameter("kwargs", Parameter.VAR_KEYWORD)]
 )
@@ -26,12 +25,16 @@ def get_run_method(task: Any) -> Any:
     return getattr(task.run, "__wrapped__", task.run) if getattr(task, "autoretry_for", ()) else task.run
 
 
+@cache
 def get_job_parameters(task: Any) -> list[Parameter]:
     """Return the parameters that the job declares.
 
     A parameter with a reserved name, and any positional parameter after it, is
     collected by the job's `args` or `kwargs` parameter instead. The Celery task then
     applies its own default.
+
+    The result is cached, because instrumentation later wraps the task in a way that
+    looks like an application's decorator or custom `__call__`.
     """
     parameters = list(get_signature(task).parameters.values())
     kinds: dict[Any, Parameter] = {parameter.kind: parameter for parameter in parameters}
@@ -50,9 +53,13 @@ def get_job_parameters(task: Any) -> list[Parameter]:
     var_keyword = kinds.get(Parameter.VAR_KEYWORD)
     if reserved:
         var_positional = var_positional or Parameter("more", Parameter.VAR_POSITIONAL)
-    if reserved or type(task).__call__ is not _CALL:  # A custom `__call__` may add arguments.
+    if reserved or _overrides(task, "__call__"):  # A custom `__call__` may add arguments.
         var_keyword = var_keyword or Parameter("others", Parameter.VAR_KEYWORD)
     return [*positional, *filter(None, (var_positional, *named, var_keyword))]
+
+
+def _overrides(task: Any, method: str) -> bool:
+    return getattr(task.__class__, method) is not getattr(Task, method)
 
 
 def is_decorated(task: Any) -> bool:
@@ -66,8 +73,7 @@ def get_signature(task: Any) -> inspect.Signature:
     If Celery's argument check is off and a decorator or hook may change the arguments,
     the signature accepts any call.
     """
-    kind: Any = task.__class__
-    if not task.typing and (is_decorated(task) or kind.__call__ is not _CALL or kind.before_start is not _BEFORE):
+    if not task.typing and (is_decorated(task) or _overrides(task, "__call__") or _overrides(task, "before_start")):
         return _ANY_CALL
     return inspect.signature(task.run)
 

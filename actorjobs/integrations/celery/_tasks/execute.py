@@ -12,8 +12,8 @@ from functools import cache, partial
 from typing import Any
 
 from celery import signals, states
+from celery.app import trace
 from celery.app.task import Context
-from celery.app.trace import build_tracer, setup_worker_optimizations
 from celery.exceptions import Retry, SoftTimeLimitExceeded
 from kombu.pools import producers
 from kombu.utils.json import dumps
@@ -22,8 +22,9 @@ from actorjobs._compat.interrupts import raise_after
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.handler.context import JobContext, current_context
 from actorjobs._model.retry import UncountedFailure
+from actorjobs._model.run import parse_span_id
 from actorjobs.errors import ActorJobsError, Cancel, Fail, Snooze
-from actorjobs.integrations.celery._tasks.arguments import restore_arguments
+from actorjobs.integrations.celery._tasks.arguments import get_job_parameters, restore_arguments
 from actorjobs.integrations.celery._tasks.backend import prepare_backend
 from actorjobs.integrations.celery._tasks.failures import report_failure
 from actorjobs.integrations.celery._tasks.request import DEAD_LETTERED_KEY, RETRY_KEY, build_request
@@ -35,11 +36,12 @@ from actorjobs.integrations.celery._transport.message import (
     soft_limit,
     time_limit,
 )
+from actorjobs.telemetry._tracing.propagation import inject_context
 
 _retries = ContextVar[list[tuple[Any, BaseException | None]]]("celery_retries")
 """The signatures that `self.retry()` would have published, each with its error."""
-_prepare_lock = threading.Lock()
-"""A lock for one-time setup, because `@cache` does not prevent concurrent calls."""
+_prepare_lock = threading.RLock()
+"""A lock for one-time setup, because neither `@cache` nor Sentry prevents concurrent calls."""
 
 
 def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -80,6 +82,9 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     ctx = current_context()
     metadata: Mapping[str, Any] = ctx.meta.get("celery") or {}
     request = build_request(task.app, task.name, ctx, *restore_arguments(task, args, kwargs, metadata.get("passed")))
+    if inject_context() is None and parse_span_id(ctx.traceparent) is not None:
+        # Without a current span, OpenTelemetry's Celery instrumentation needs this header to continue the trace.
+        request["traceparent"] = ctx.traceparent
     task_id = request["id"]
     if RETRY_KEY in ctx.state and request["expires"] and parse_datetime(request["expires"]) < datetime.now(UTC):
         prepare_backend(task.app)
@@ -89,7 +94,8 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     _retries.set(retries)
     seconds = soft_limit(metadata) or time_limit(task.soft_time_limit or task.app.conf.task_soft_time_limit)
     with _prepare_lock:
-        tracer = _get_tracer(task)
+        _prepare_task(task)
+        tracer = _build_tracer(task)
     with raise_after(seconds, SoftTimeLimitExceeded) if seconds and has_time_limits(task.app) else nullcontext():
         result, info, *_ = tracer(task_id, request["args"], request["kwargs"], request)
     if retries:  # Retry even if the task caught `Retry`.
@@ -150,20 +156,38 @@ def get_celery_app(definition: Definition) -> Any:
     return getattr(definition.handler, "__globals__", {}).get("celery_app")
 
 
+def instrument_tasks(app: Any) -> None:
+    """Build a tracer for every task, as each process of a Celery worker does.
+
+    Sentry instruments a task when its tracer is built. Errbacks are called without a
+    tracer, so their failures would otherwise go unreported.
+    """
+    with _prepare_lock:
+        for task in list(app.tasks.values()):
+            _build_tracer(task)
+
+
+def _build_tracer(task: Any) -> Any:
+    get_job_parameters(task)  # Cache the result before Sentry wraps the task.
+    # Instrumentation such as Sentry's may replace `build_tracer` at any time, so
+    # neither import it by name nor cache its result.
+    return trace.build_tracer(task.name, task, app=task.app)
+
+
 @cache
 def _prepare(app: Any) -> None:
     """Run Celery's per-process setup."""
-    setup_worker_optimizations(app)
+    trace.setup_worker_optimizations(app)
     signals.worker_process_init.send(sender=None)
     prepare_backend(app)
+    instrument_tasks(app)
 
 
 @cache
-def _get_tracer(task: Any) -> Any:
+def _prepare_task(task: Any) -> None:
     _prepare(task.app)
     task.signature_from_request = partial(_intercept_retry, task.signature_from_request)
     task.retry = partial(_retry_and_capture_error, task.retry)
-    return build_tracer(task.name, task, app=task.app)
 
 
 def _intercept_retry(original: Any, *args: Any, **options: Any) -> Any:

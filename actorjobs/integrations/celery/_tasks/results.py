@@ -21,7 +21,7 @@ from actorjobs.integrations.celery._fields import decode_value
 from actorjobs.integrations.celery._names import job_name
 from actorjobs.integrations.celery._tasks.arguments import restore_arguments, unpack_payload
 from actorjobs.integrations.celery._tasks.backend import import_backend, prepare_backend
-from actorjobs.integrations.celery._tasks.execute import calls_task
+from actorjobs.integrations.celery._tasks.execute import calls_task, instrument_tasks
 from actorjobs.integrations.celery._tasks.failures import report_failure
 from actorjobs.integrations.celery._tasks.request import build_request
 
@@ -96,6 +96,7 @@ class CeleryObserver:
             args, kwargs = restore_arguments(task, *unpack_payload(task, payload), passed)
             request = Context(build_request(self._app, task.name, run, args, kwargs))
         prepare_backend(self._app)
+        instrument_tasks(self._app)
         backend = self._app.backend  # The backend is thread-local.
         if observation.state in _REVOKED:
             backend.mark_as_revoked(request.id, run.reason or str(run.state), request=request)
@@ -144,6 +145,7 @@ async def call_errback(task: Any, ctx: JobContext[Any], request: dict[str, Any],
     module, _, name = error.path.rpartition(".")
     serialized = {"exc_type": name, "exc_module": module, "exc_message": [error.message]}
     await asyncio.to_thread(prepare_backend, task.app)
+    await asyncio.to_thread(instrument_tasks, task.app)
     failure = (Context(decode_value(request)), task.backend.exception_to_python(serialized), error.stack)
     args, kwargs = restore_arguments(task, (*failure, *args), {})
     await asyncio.to_thread(task, *args, **kwargs)
