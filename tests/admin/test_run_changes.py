@@ -7,9 +7,11 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
+from actorjobs._admin.retries import including_only
 from actorjobs._model.run import Observation, Outcome, RunState
 from tests.store.conformance.features.dependencies import after, unblock
-from tests.store.conformance.support import JOB, cancel_run, create_run_in, envelope, insert_runs, later
+from tests.store.conformance.support import JOB, cancel_run, claim_new_run, create_run_in, envelope, insert_runs, later
+from tests.store.recovery.test_children import fail_because_of
 from tests.store.support import end_with_journal
 
 LARGE = "x" * 400_000
@@ -112,6 +114,20 @@ async def test_policy_sees_the_large_payload_of_an_included_child(sqlite_url: st
             await cancel_run(store, run_id, force=True)
         await runtime.runs.retry_many(state="canceled", force=True)
         assert [(await runtime.runs.get(run_id)).state for run_id in ids] == [RunState.QUEUED, RunState.CANCELED]
+
+
+async def test_retry_includes_a_child_only_within_the_scope(sqlite_url: str) -> None:
+    async with aj.Runtime(store=sqlite_url, jobs=[work]).client() as runtime:
+        store = runtime._session.store
+        parent = await claim_new_run(store)
+        child = await create_run_in(store, RunState.DEAD_LETTERED, parent=parent.run_id, tenant="acme")
+        await fail_because_of(store, parent, child.id)
+        with including_only(lambda run: run.tenant != "acme"), pytest.raises(aj.errors.RunStateConflict):
+            await runtime.runs.retry(parent.run_id)
+        assert (await runtime.runs.get(child.id)).state is RunState.DEAD_LETTERED
+        with including_only(lambda run: run.tenant == "acme"):
+            await runtime.runs.retry(parent.run_id)
+        assert (await runtime.runs.get(child.id)).state is RunState.QUEUED
 
 
 async def test_dry_run_warns_of_compensation_only_if_it_can_happen(sqlite_url: str) -> None:
