@@ -99,12 +99,16 @@ FORKED_MESSAGE = (
 
 def how_to_open() -> str:
     """Return advice on opening a runtime that suits the calling code."""
+    in_asgi = (
+        "In FastAPI or Starlette, pass `lifespan=lifespan(runtime)` to the application "
+        "(see actorjobs.integrations.fastapi or actorjobs.integrations.starlette)."
+    )
     if find_running_loop() is None:
         return (
-            "In an async application, use the runtime in a request or a lifespan, not at import time. "
-            "In sync code, enter `with runtime.client_sync():` first. In Flask, use actorjobs.integrations.flask."
+            "In sync code, enter `with runtime.client_sync():` first. In Flask, use actorjobs.integrations.flask. "
+            f"{in_asgi} The runtime then opens at startup, so don't use it at import time."
         )
-    return "Enter `async with runtime:` or `async with runtime.client():` first."
+    return f"Enter `async with runtime:` or `async with runtime.client():` first. {in_asgi}"
 
 
 _portal_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()

@@ -69,6 +69,11 @@ def test_synchronous_code_is_never_told_to_use_async_with() -> None:
         assert "async with" not in str(raised.value)
 
 
+def test_def_endpoint_is_told_to_use_the_lifespan() -> None:
+    with pytest.raises(aj.errors.NoRuntime, match=r"lifespan\(runtime\)"):
+        plain.dispatch_sync(1)
+
+
 async def test_asynchronous_code_is_told_to_use_async_with() -> None:
-    with pytest.raises(aj.errors.NoRuntime, match="async with runtime"):
+    with pytest.raises(aj.errors.NoRuntime, match=r"async with runtime.*lifespan\(runtime\)"):
         await plain.dispatch(1)
