@@ -14,6 +14,7 @@ from pathlib import Path
 import celery
 import pytest
 
+from actorjobs.integrations.celery._migration.module import migrate
 from tests.integrations.celery.conftest import PROJECT
 from tests.support.waiting import TIMEOUT_SECONDS
 
@@ -120,6 +121,15 @@ print(json.dumps(options))
     assert 'aj.Schedule(\n            "leap-day",\n            job=label.envelope(' in source
     for line in ('cron="*/20 7 * * mon-fri"', 'tz="Europe/Berlin"', "every=30", 'queue="reports", expires_in=3600'):
         assert line in source
+
+
+@pytest.mark.parametrize("deadline", [None, 60])
+def test_size_limit_and_cron_deadline_are_noted(deadline: int | None) -> None:
+    with celery.Celery(broker="memory://", set_as_current=False) as app:
+        app.conf.beat_cron_starting_deadline = deadline
+        notes = "\n".join(migrate(app, "shop.celery:app").notes)
+    assert "differs: Arguments are limited to 4 MiB" in notes
+    assert ('set misfire="skip"' in notes) is (deadline is not None)
 
 
 @pytest.mark.long

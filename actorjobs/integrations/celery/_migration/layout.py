@@ -95,7 +95,7 @@ def _head(parts: ModuleContents, *, has_runtime: bool) -> str:
     ]
     return HEAD.format(
         app=parts.app,
-        todo="".join(f"# - {one_line(note)}\n" for note in parts.notes) or "# - nothing\n",
+        todo="".join(f"# - {one_line(note)}\n" for note in parts.notes),
         imports="\n".join(filter(None, imports)),
         name=f"{module}.{attribute}",
     )

@@ -14,6 +14,7 @@ from typing import Any, Final, cast
 from celery import Celery, Task, signals
 from celery.utils.dispatch import Signal
 
+from actorjobs._codec import MAX_SIZE
 from actorjobs._support.text import plural
 from actorjobs.integrations.celery._migration.notes import Kind, Notes, display_path, source_location
 from actorjobs.integrations.celery._migration.tasks import get_task_function
@@ -89,6 +90,11 @@ def note_settings(app: Celery, settings: Sources, notes: Notes) -> None:
     if app.conf.worker_max_memory_per_child:
         text = "Child processes are not recycled by memory use. See the worker's --max-memory option and aj.Process."
         notes.add(settings.locate("max_memory_per_child"), Kind.DIFFERS, text)
+    if app.conf.beat_cron_starting_deadline is not None:
+        text = (
+            'After downtime, a schedule runs its latest missed tick, however old. To prevent that, set misfire="skip".'
+        )
+        notes.add(settings.locate("beat_cron_starting_deadline"), Kind.DIFFERS, text)
     if (scheduler := app.conf.beat_scheduler) != _SCHEDULER or "django_celery_beat" in sys.modules:
         name = "django_celery_beat" if scheduler == _SCHEDULER else getattr(scheduler, "__name__", scheduler)
         location = settings.locate("beat_scheduler") or settings.locate(name)
@@ -139,6 +145,11 @@ def _qualified_name(target: Any) -> str:
 
 def note_calls(tasks: Collection[Any], notes: Notes) -> None:
     """Add notes about differences common to all tasks, and about remote control calls."""
+    text = (
+        f"Arguments are limited to {MAX_SIZE >> 20} MiB of JSON. The bridge moves a larger message to "
+        "<queue>.rejected, and its producer gets no error. Pass an ID instead of large data."
+    )
+    notes.add(None, Kind.DIFFERS, text)
     if early := sum(not task.acks_late for task in tasks):
         text = (
             f"If a worker dies, Celery drops tasks without acks_late=True ({plural(early, 'task')}), "
