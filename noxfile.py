@@ -33,10 +33,12 @@ NEWEST_TESTS = """
     project/docs/test_pages.py::test_every_code_block_works[docs/integrations/django.md]
     system/test_crash.py::test_no_run_is_lost_on_rabbitmq
 """
-# The few long server tests that also run there: RabbitMQ's limits and policies, other clients, an upgrade and crashes.
+# The few long server tests that also run there: RabbitMQ's limits, policies and order of events, other clients, an
+# upgrade and crashes.
 NEWEST_LONG_TESTS = """
     brokers/rabbitmq/hosted project/compatibility/releases/test_upgrade.py project/docs/test_clients.py
     project/docs/test_publishers.py system/test_crash.py::test_no_run_is_lost_on_rabbitmq
+    runtime/external/test_order.py::test_events_keep_their_order_through_deploys_while_the_leader_scans
 """
 # A sample of NEWEST_TESTS, for the versions between the oldest and the newest Python.
 MATRIX_TESTS = """

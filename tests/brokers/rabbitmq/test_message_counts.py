@@ -30,6 +30,7 @@ from actorjobs._brokers.rabbitmq.connection import Connection
 from actorjobs._brokers.rabbitmq.consumer import FAST_PREFETCH, PoolState, QueueConsumer
 from actorjobs._engine import fetcher
 from actorjobs._store.schema.tables import queues
+from actorjobs._store.schema.tables import runs as runs_table
 from actorjobs.config import EMBEDDED
 from tests.brokers.pools import notifier_of, quick
 from tests.brokers.topologies import forget
@@ -592,6 +593,23 @@ async def test_leader_removes_the_stale_notifications_of_a_retired_queue(site: S
         await site.client.dispatch(quick.options(delay=48 * HOUR))
     await site.serve(1, queue="b", jobs=[elsewhere])
     await site.expect(ready=0, held=0, consumers=0)
+
+
+@pytest.mark.usefixtures("correct")
+@pytest.mark.parametrize("state", ["canceled", "expired"])
+async def test_finished_runs_of_a_declared_queue_stop_counting_as_published_jobs(site: Site, state: str) -> None:
+    handles = await site.client.dispatch_many([gated.options(expires_in=HOUR).envelope() for _ in range(3)])
+    await site.expect(ready=3, held=0, consumers=0)
+    if state == "canceled":
+        await site.client.runs.cancel_many(job=gated.name)
+    else:
+        backdate = runs_table.update().values(expires_at=runs_table.c.inserted_at)
+        await site.client.store._database.write(lambda connection: connection.execute(backdate))
+    await site.serve(1, queue="b", queues={"b": 1, "work": 1})
+    for handle in handles:
+        assert (await site.client.runs.wait(handle.id, timeout=TIMEOUT_SECONDS)).state == state
+    await site.expect(ready=0, held=0, consumers=0)
+    assert sum(queue.unrecorded for queue in await site.client.queues.list()) == 0
 
 
 @pytest.mark.usefixtures("correct")
