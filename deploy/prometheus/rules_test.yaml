@@ -646,3 +646,53 @@ tests:
         exp_samples:
           - { labels: '{job="late", alertname="ActorjobsQueueStuck"}', value: 1 }
           - { labels: '{job="early", alertname="ActorjobsRunsExpiring"}', value: 1 }
+
+  - name: a backlog that keeps growing behind a limit or a held key raises a ticket until it shrinks
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_queue_depth{job="low rate", actorjobs_queue_state="ready"}', values: 0+9x90 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="low rate", actorjobs_wait_reason="limited"}', values: 0+54x90 }
+      - { series: 'actorjobs_queue_depth{job="held key", actorjobs_queue_state="ready"}', values: 1x9 2x9 3x9 4x9 5x9 6x9 7x9 8x9 9x10 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="held key", actorjobs_wait_reason="limited"}', values: 0+60x90 }
+      - { series: 'actorjobs_queue_depth{job="raised rate", actorjobs_queue_state="ready"}', values: 0+9x59 480-60x8 0x21 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="raised rate", actorjobs_wait_reason="limited"}', values: 0+54x68 0x21 }
+      - { series: 'actorjobs_queue_depth{job="takeover", instance="a", actorjobs_queue_state="ready"}', values: 0+9x49 stale }
+      - { series: 'actorjobs_queue_depth{job="takeover", instance="b", actorjobs_queue_state="ready"}', values: _x51 459+9x39 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="takeover", actorjobs_wait_reason="limited"}', values: 0+60x90 }
+    promql_expr_test:
+      - expr: sum by (job) (count_over_time(ALERTS{alertname="ActorjobsLimitedBacklogGrowing", alertstate="firing"}[1d]))
+        eval_time: 90m
+        exp_samples:
+          - { labels: '{job="low rate"}', value: 53 }
+          - { labels: '{job="held key"}', value: 51 }
+          - { labels: '{job="raised rate"}', value: 24 }
+          - { labels: '{job="takeover"}', value: 55 }
+
+  - name: a limited backlog raises no ticket if it drains, is steady, is paused, or has another alert
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_queue_depth{job="campaign", actorjobs_queue_state="ready"}', values: 0+1000x10 9990-10x79 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="campaign", actorjobs_wait_reason="limited"}', values: 0+60x90 }
+      - { series: 'actorjobs_queue_depth{job="second campaign", actorjobs_queue_state="ready"}', values: 5000-10x44 9000-10x45 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="second campaign", actorjobs_wait_reason="limited"}', values: 0+60x90 }
+      - { series: 'actorjobs_queue_depth{job="steady", actorjobs_queue_state="ready"}', values: 3x39 9+1x19 3x30 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="steady", actorjobs_wait_reason="limited"}', values: 0+60x90 }
+      - { series: 'actorjobs_queue_depth{job="paused", actorjobs_queue_state="ready"}', values: 0+9x90 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="paused", actorjobs_wait_reason="limited"}', values: 0x90 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="paused", actorjobs_wait_reason="paused"}', values: 0+60x90 }
+      - { series: 'actorjobs_queue_depth{job="resumed", actorjobs_queue_state="ready"}', values: 0+9x59 530-1x30 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="resumed", actorjobs_wait_reason="limited"}', values: 0x59 3600+50x30 }
+      - { series: 'actorjobs_queue_depth{job="stuck", actorjobs_queue_state="ready"}', values: 0+9x90 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="stuck", actorjobs_wait_reason="limited"}', values: 0+60x90 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="stuck", actorjobs_wait_reason="no_worker"}', values: 0+60x90 }
+      - { series: 'actorjobs_queue_depth{job="saturated", actorjobs_queue_state="ready"}', values: 0+9x90 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="saturated", actorjobs_wait_reason="limited"}', values: 0+60x90 }
+      - { series: 'actorjobs_queue_oldest_age_seconds{job="saturated", actorjobs_wait_reason="queued"}', values: 0+60x90 }
+      - { series: 'actorjobs_worker_slots_limit{job="saturated"}', values: 1x90 }
+      - { series: 'actorjobs_worker_slots{job="saturated", actorjobs_slot_state="busy"}', values: 1x90 }
+      - { series: 'actorjobs_worker_loop_lag_seconds_count{job="saturated"}', values: 600+60x90 }
+      - { series: 'actorjobs_attempt_duration_seconds_count{job="saturated"}', values: 0+1x90 }
+    promql_expr_test:
+      - expr: sum by (job) (count_over_time(ALERTS{alertname="ActorjobsLimitedBacklogGrowing", alertstate="firing"}[1d]))
+        eval_time: 90m
+        exp_samples: []

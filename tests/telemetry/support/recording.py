@@ -62,6 +62,8 @@ class Recording:
     """The application context. Each release lets one handler finish."""
     blocked: set[str] = field(default_factory=set[str])
     """The instances whose event loops take no more samples. All processes share the test's loop."""
+    is_backlog_growing: bool = False
+    """Whether the ready runs of a scrape are dispatched again every minute."""
     _previous: Scrape = field(default_factory=Scrape)
 
     async def start(self, *, job: str = "production", client: bool = False, **options: Any) -> Process:
@@ -108,6 +110,8 @@ class Recording:
             for series, value in scrape.items():
                 if series[0] == AGE and value:
                     values[series] = 60 * minute
+                elif self.is_backlog_growing and ("actorjobs_queue_state", "ready") in series[1]:
+                    values[series] = value * minute
                 elif series[0] == LAG_SAMPLES:
                     is_blocked = dict(series[1])["instance"] in self.blocked
                     values[series] = last.get(series, 0) + (0 if is_blocked else 60)
