@@ -500,7 +500,8 @@ def test_rejects_secret_as_a_key(annotation: Any) -> None:
 
 def test_rejects_secret_in_an_iterator() -> None:
     codec = TypeCodec(list[Any], what="result", allow_untyped=True)
-    assert error_message(lambda: codec.encode([iter([SecretStr(SECRET)])])).startswith("result[0] is of type")
+    assert error_message(lambda: codec.encode([iter([SecretStr(SECRET)])])).startswith("result[0] is an iterator")
+    assert codec.encode([iter(["********** Report **********"])])[0] == [["********** Report **********"]]
 
 
 class Commented(Revealing):

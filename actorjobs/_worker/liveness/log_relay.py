@@ -36,7 +36,9 @@ class LogRelay:
 
     def start(self) -> None:
         for name in _LOGGERS:
-            logging.getLogger(name).addFilter(_divert)
+            filters = logging.getLogger(name).filters
+            if _divert not in filters:
+                filters.insert(0, _divert)  # The other filters apply when the record is written.
         self._writer.start()
         _this_thread.records = self._records
 

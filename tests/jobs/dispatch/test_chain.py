@@ -90,6 +90,13 @@ def test_link_that_would_ignore_its_input_is_rejected(build_link: Any, result: A
         aj.chain(build_source(result).step(), build_link(parameter).step())
 
 
+async def test_dictionary_that_may_name_parameters_must_declare_its_keys() -> None:
+    link = build_function(dict[str, Any] | None)
+    with pytest.raises(aj.InvalidOption, match="If its keys name the link's parameters, declare the result as a Typed"):
+        aj.chain(build_source(dict[str, Any]).step(), link.step())
+    assert await perform(build_source(Named, {"note": "late"}), link) == ["late", None]
+
+
 @every_link
 @pytest.mark.parametrize(
     ("result", "value", "parameter", "default", "received"),

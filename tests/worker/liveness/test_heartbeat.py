@@ -281,3 +281,20 @@ async def test_start_gives_up_on_a_store_that_hangs(clock: aj.VirtualClock, monk
     thread = heartbeat.Heartbeat(Lease(clock=clock), monitor, open_store=hang, shared=None, exit_when_stuck=False)
     with pytest.raises(TimeoutError):
         await thread.start()
+
+
+def test_relayed_record_is_filtered_once(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    def add_prefix(record: logging.LogRecord) -> bool:
+        record.msg = f"[shop] {record.msg}"
+        return True
+
+    def log() -> None:
+        relay = log_relay.LogRelay()
+        relay.start()
+        heartbeat.logger.warning("Late")
+        relay.stop()
+
+    monkeypatch.setattr(heartbeat.logger, "filters", [add_prefix])
+    threading.Thread(target=log).start()
+    block_until(lambda: caplog.messages)
+    assert caplog.messages == ["[shop] Late"]
