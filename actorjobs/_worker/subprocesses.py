@@ -20,9 +20,13 @@ TERMINATE_TIMEOUT = 2.0
 _terminated: set[int] = set()
 
 
-def terminate_subprocesses() -> None:
-    """Send SIGTERM to each subprocess that has not received it yet."""
-    pids = set(_find_descendants()) - _terminated
+def list_subprocesses() -> frozenset[int]:
+    return frozenset(_find_descendants())
+
+
+def terminate_subprocesses(spared: frozenset[int] = frozenset()) -> None:
+    """Send SIGTERM to each subprocess that has not received it yet, except those in `spared`."""
+    pids = list_subprocesses() - _terminated - spared
     _terminated.update(pids)
     _send_signal(signal.SIGTERM, pids)
 
@@ -36,10 +40,10 @@ def stop_subprocesses() -> None:
     while time.monotonic() < deadline and any(_find_descendants()):
         terminate_subprocesses()  # Repeat this, because a handler may start another subprocess.
         time.sleep(0.02)
-    _send_signal(platform.SIGKILL, set(_find_descendants()))
+    _send_signal(platform.SIGKILL, list_subprocesses())
 
 
-def _send_signal(signal_number: int, pids: set[int]) -> None:
+def _send_signal(signal_number: int, pids: frozenset[int]) -> None:
     for pid in pids:
         with suppress(OSError):
             os.kill(pid, signal_number)

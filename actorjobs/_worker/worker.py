@@ -31,7 +31,7 @@ from actorjobs._worker.liveness.lease import Lease
 from actorjobs._worker.maintenance.lease_guard import cancel_work
 from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs._worker.maintenance.task import Maintenance
-from actorjobs._worker.subprocesses import terminate_subprocesses
+from actorjobs._worker.subprocesses import list_subprocesses, terminate_subprocesses
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -52,12 +52,16 @@ class Worker:
     owns_process: bool
     """Whether the process exists only for this worker, as with `actorjobs worker`."""
     _started: AsyncExitStack = field(default_factory=AsyncExitStack, init=False)
+    _app_subprocesses: frozenset[int] = field(default=frozenset(), init=False)
+    """The processes that the application started before any handler. It must be able to stop them itself."""
 
     async def start(self) -> None:
         """Start the components. If one fails, stop those that have started."""
         _warn_if_threads_inherit_context()
         # The forks of an application that embeds the worker keep their signal handlers.
         platform.reset_sigterm_in_forks(None if self.owns_process else _is_in_handler)
+        if self.owns_process:
+            self._app_subprocesses = list_subprocesses()
         services = self.services
         queues = [pool.queue for pool in self.pools]
         await services.store.queues.declare(queues)
@@ -80,12 +84,15 @@ class Worker:
         Stop claiming, and let handlers finish for `grace` seconds or until `force_stop`
         is set. Then cancel the remaining handlers and release their runs.
         """
+        has_interrupted = True
         try:
             self.lease.drain()
             self.executor.drain()
             await asyncio.gather(*(pool.fetcher.stop() for pool in self.pools))
             await self._wait_until_idle(grace, force_stop)
-            if any(pool.load.busy for pool in self.pools):  # If no pool is busy, only settlements are pending.
+            # If no pool is busy, only settlements are pending.
+            has_interrupted = any(pool.load.busy for pool in self.pools)
+            if has_interrupted:
                 if self.owns_process:
                     self.exit_settlements.collect()
                 logger.warning(
@@ -99,8 +106,8 @@ class Worker:
         finally:  # This also runs if `stop` itself is canceled.
             cancel_work(self.pools, self.executor, CancelReason.SHUTDOWN)
             self.executor.abandon_all(CancelReason.SHUTDOWN)
-            if self.owns_process:
-                terminate_subprocesses()  # Do this before other workers can claim the runs.
+            if self.owns_process and has_interrupted:
+                terminate_subprocesses(self._app_subprocesses)  # Do this before other workers can claim the runs.
             try:
                 await self._wait_until_idle(CANCEL_GRACE_SECONDS, asyncio.Event())
             finally:

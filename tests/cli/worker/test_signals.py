@@ -84,6 +84,40 @@ def test_sigterm_ends_a_fork_of_an_embedded_worker(shell: Shell) -> None:
     assert output == f"{-signal.SIGTERM}\n"
 
 
+POOL_APP = """
+import asyncio, multiprocessing, pathlib
+from contextlib import asynccontextmanager
+import actorjobs as aj
+
+@asynccontextmanager
+async def context():
+    pool = multiprocessing.get_context("fork").Pool(2)
+    processes = multiprocessing.active_children()
+    yield
+    processes[0].join(0.1)
+    if all(process.is_alive() for process in processes):  # Otherwise, closing the pool could hang.
+        pool.terminate()
+        pathlib.Path("closed").touch()
+
+@aj.job("sleep")
+async def sleep(seconds: float) -> None:
+    pathlib.Path("started").touch()
+    await asyncio.sleep(seconds)
+
+runtime = aj.Runtime(jobs=[sleep], context=context, grace=0)
+"""
+
+
+def test_interrupting_a_run_leaves_the_pool_of_the_context_to_the_context(shell: Shell) -> None:
+    (shell.directory / "shop.py").write_text(POOL_APP)
+    shell("dispatch", "sleep", '{"seconds": 3600}')
+    worker = shell.start("worker")
+    wait_for((shell.directory / "started").exists)
+    worker.terminate()
+    wait_for((shell.directory / "closed").exists)
+    assert worker.wait(60) == 0
+
+
 def terminate_descendants(pid: int, number: int) -> None:
     for child in children_of(pid):
         terminate_descendants(child, number)
