@@ -471,7 +471,12 @@ def test_rejects_serializer_that_returns_asterisks() -> None:
     assert message.startswith("payload.key is a secret that is serialized as asterisks")
 
 
-@pytest.mark.parametrize("secret", [SecretStr(SECRET), SecretBytes(b"\xff"), Secret[int](7)])
+class Card(Secret[str]):
+    def _display(self) -> str:
+        return "****-1111"
+
+
+@pytest.mark.parametrize("secret", [SecretStr(SECRET), SecretBytes(b"\xff"), Secret[int](7), Card("4111-1111")])
 @pytest.mark.parametrize(
     ("annotation", "wrap", "path"),
     [

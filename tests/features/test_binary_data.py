@@ -115,3 +115,28 @@ async def test_advised_model_keeps_binary_data(sqlite_url: str, signature: bytes
         run = await aj.chain(render.step(), archive.step(signature=signature)).dispatch()
         await harness.drain()
         assert [await run.result()] == received == [Document(content=DATA, signature=signature)]
+
+
+def test_chain_refuses_to_read_base64_as_plain_bytes() -> None:
+    class Upload(BaseModel):
+        content: bytes
+
+    @aj.job("render")
+    async def render() -> Document:
+        raise NotImplementedError
+
+    @aj.job("upload")
+    async def with_parameter(content: bytes) -> None: ...
+
+    @aj.job("upload")
+    async def with_model(upload: Upload) -> None: ...
+
+    @aj.job("embed")
+    async def embed(content: str) -> None: ...
+
+    links: list[Any] = [with_parameter, with_model]
+    for link in links:
+        with pytest.raises(aj.InvalidOption, match="would read 'content' as utf8, but render writes it as base64"):
+            aj.chain(render.step(), link.step())
+    aj.chain(render.step(), with_parameter.step(content=b"its own"))
+    aj.chain(render.step(), embed.step())
