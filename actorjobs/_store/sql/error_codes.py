@@ -20,6 +20,8 @@ class ErrorCodes:
     """A function that extracts the code from a driver exception."""
     retryable: Collection[Code] = ()
     """The transaction was rolled back, as in a deadlock, and a retry may succeed."""
+    stale_statement: Collection[Code] = ()
+    """A migration has invalidated a prepared statement, which the driver prepares again for a retry."""
     lock_timeout: Collection[Code] = ()
     brief_lock_timeout: Collection[Code] = ()
     """A `SqlSyntax.lock_with_timeout` query timed out."""

@@ -173,7 +173,8 @@ class PooledDatabase(Database):
             except ActorJobsError:
                 raise
             except Exception as error:
-                is_retryable = isinstance(error, DBAPIError) and self.errors.code(error) in self.errors.retryable
+                retryable = (*self.errors.retryable, *self.errors.stale_statement)
+                is_retryable = isinstance(error, DBAPIError) and self.errors.code(error) in retryable
                 if attempt == RETRIES or not is_retryable:
                     raise self._translate_error(error) from error
             finally:

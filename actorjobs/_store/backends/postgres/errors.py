@@ -9,12 +9,16 @@ from actorjobs._store.sql.error_codes import Code, ErrorCodes
 
 _SERIAL_KEYS = {f"{table}_pkey" for table in SERIAL_TABLES}
 _UNIQUE_VIOLATION = "23505"
+_STALE_STATEMENT = "0A000"
+"""The code for an unsupported feature, which includes a prepared statement whose result type has changed."""
 _STALE_SEQUENCE = "stale sequence"
 """The code for a unique violation on a generated ID, which is not a data error."""
 
 
 def _read_code(error: Any) -> Code:
     code: Code = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)  # psycopg2 has only `pgcode`.
+    if code is None and getattr(error.__cause__, "sqlstate", None) == _STALE_STATEMENT:
+        return _STALE_STATEMENT  # SQLAlchemy 2.1 does not copy this code from asyncpg's exception.
     if code == _UNIQUE_VIOLATION:
         # psycopg has `diag`, and SQLAlchemy chains asyncpg's exception.
         sources = (error, getattr(error, "diag", None), error.__cause__)
@@ -26,6 +30,7 @@ def _read_code(error: Any) -> Code:
 ERRORS = ErrorCodes(
     read_code=_read_code,
     retryable={"40001", "40P01"},  # A serialization failure or a deadlock.
+    stale_statement={_STALE_STATEMENT},
     lock_timeout={"55P03"},
     brief_lock_timeout={"55P03"},
     permission_denied={"42501"},
