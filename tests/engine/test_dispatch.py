@@ -19,6 +19,7 @@ from actorjobs._engine.dispatch import DispatchPipeline, DispatchWait, prepare_e
 from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._jobs.dispatch.routing import bind_handler, dispatching_in
 from actorjobs._jobs.middleware import DispatchNext, Hooks, has_applied_middleware
+from actorjobs._jobs.options.limits import Rule
 from actorjobs._model.run import Accepted, After, Envelope, new_traceparent
 from actorjobs.errors import PayloadInvalid, PolicyDenied, StorePermissionDenied, UnknownQueue
 from actorjobs.testing import RecordingDispatcher
@@ -247,19 +248,22 @@ async def test_changes_by_middleware_are_validated() -> None:
             await Dispatches().pipeline.process(message(), middleware=[middleware])
 
 
-@pytest.mark.parametrize("inspector", [None, "policy", "middleware", "tracer", "limits"])
-async def test_bulk_envelopes_stay_packed_unless_something_inspects_each(inspector: str | None) -> None:
+@pytest.mark.parametrize("feature", [None, "policy", "another job's limit", "cap", "middleware", "tracer", "by="])
+async def test_bulk_envelopes_stay_compact_unless_they_may_come_to_differ(feature: str | None) -> None:
     options: dict[str | None, dict[str, Any]] = {
         "policy": {"policy": True},
         "middleware": {"hooks": Hooks(dispatch_middleware=[add_tag])},
         "tracer": {"tracer": RecordingTracer()},
     }
-    dispatches = Dispatches(**options.get(inspector, {}))
-    if inspector == "limits":
+    dispatches = Dispatches(**options.get(feature, {}))
+    if feature in ("another job's limit", "by="):
         dispatches.services.registry.add([limited])
-    await dispatches.pipeline.process_many(send.envelopes([Message(text="a"), Message(text="b")]))
+    if feature == "cap":
+        dispatches.services.registry.partitions.settings = {"job=dispatch:send": Rule(concurrency=1)}
+    job = limited if feature == "by=" else send
+    await dispatches.pipeline.process_many(job.envelopes([Message(text="a"), Message(text="b")]))
     [(envelopes, _)] = dispatches.inserts
-    assert isinstance(envelopes, Envelopes) is (inspector is None)
+    assert isinstance(envelopes, Envelopes) is (feature not in ("middleware", "tracer", "by="))
 
 
 @pytest.mark.parametrize("path", ["one", "many"])
