@@ -312,18 +312,25 @@ async def test_refusal_is_reported_if_it_interrupts_a_batch(client: Worker, rabb
     assert client.notifier.health["broker publish"].startswith("RabbitMQ rejected a notification")
 
 
-async def test_channel_is_replaced_ten_seconds_after_its_first_publish_and_closed_later(
+async def test_channel_is_replaced_ten_seconds_after_its_twentieth_message_and_closed_later(
     client: Worker, rabbit: RecordingBroker
 ) -> None:
-    await asyncio.sleep(5)
-    for seconds in (9.9, 0.2, 9.9):
-        await notify(client, attempts(1))
+    for count, seconds in ((19, 60), (1, 9.9), (1, 0.2), (20, 9.9)):
+        await notify(client, attempts(count))
         await asyncio.sleep(seconds)
-    first, second, third = (message.channel for message in rabbit.published)
-    assert first is second
-    assert rabbit.open_channels == [first, third]
+    first, second = rabbit.open_channels
+    assert [message.channel for message in rabbit.published] == [first] * 21 + [second] * 20
 
     await asyncio.sleep(0.2)
     assert not first.is_open
-    assert third.is_open
+    assert second.is_open
     assert len(rabbit.links) == 1
+
+
+async def test_channel_must_carry_twenty_messages_per_queue(client: Worker, rabbit: RecordingBroker) -> None:
+    client.notifier.notify("other", attempts(1, "other"))
+    for count in (38, 1, 1):
+        await notify(client, attempts(count))
+        await asyncio.sleep(60)
+    channels = [message.channel for message in rabbit.published]
+    assert [channel is channels[0] for channel in channels] == [True] * 40 + [False]
