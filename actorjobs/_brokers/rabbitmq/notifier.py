@@ -214,13 +214,9 @@ class RabbitNotifier(Notifier):
         if consumer is None or delay > 0:
             self._publisher.announce(attempts, delay, share=is_restricted)
         else:
-            unannounced: list[NextAttempt] = []
-            for attempt in attempts:
-                has_job_message = consumer.reuse_job_message(attempt)
-                if not has_job_message:
-                    unannounced.append(attempt)
+            attempts = [attempt for attempt in attempts if not consumer.reuse_job_message(attempt)]
             # A fast pool would finish the runs before separate messages could show them.
-            self._publisher.announce(unannounced, share=consumer.pace.is_fast or is_restricted)
+            self._publisher.announce(attempts, share=consumer.pace.is_fast or is_restricted)
         super().notify(queue, attempts, delay)
 
     def _should_notify_via_store(self, queue: str) -> bool:

@@ -16,6 +16,7 @@ from actorjobs._brokers.depth import BrokerDepth
 from actorjobs._brokers.notifier import DELETION_COMPONENT, BrokerInfo
 from actorjobs._brokers.rabbitmq.cleanup import EXPIRING
 from actorjobs._brokers.rabbitmq.consumer import QueueConsumer
+from actorjobs._brokers.rabbitmq.notifications import Publisher
 from actorjobs._brokers.rabbitmq.notifier import DELETED
 from actorjobs._brokers.rabbitmq.policies import FULL
 from actorjobs._store.records import PollResult
@@ -240,6 +241,16 @@ async def test_only_runs_without_a_job_message_get_a_notification(worker: Worker
     worker.notifier.notify("work", [attempt("a"), attempt("b"), attempt("c")])
     await settle()
     assert announced(rabbit.published) == [("a", 1), ("c", 1)]
+
+
+async def test_store_notifies_only_runs_without_a_job_message(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A worker that only consumes has never declared the queue for its publisher.
+    monkeypatch.setattr(Publisher, "is_ready", lambda *_: False)
+    worker.can_commit.clear()
+    await worker.receive(job("a"), job("b"))
+    worker.notifier.notify("work", [attempt("a")])
+    worker.notifier.notify("work", [attempt("b"), attempt("c")])
+    assert worker.store.notified == [("work", 1)]
 
 
 # Recovering
