@@ -193,7 +193,7 @@ class DependencyStore(Repository):
         """
         batch_ids = list(filter(is_run_id, batch_ids))  # A corrupt run can have any text as its batch ID.
         # If the table is small, reading all of it is faster than looking up every finished run.
-        first = await self._context.database.write_statement(lambda connection: list(connection.execute(_FIRST_ROWS)))
+        first = await self._context.database.read_statement(lambda connection: list(connection.execute(_FIRST_ROWS)))
         awaited = _filter_referenced(ended, [run_id for kind, run_id in first if kind == "wait"])
         depended_on = _filter_referenced(ended, [run_id for kind, run_id in first if kind == "dependency"])
         resumed: Sequence[NextAttempt] = ()
@@ -212,7 +212,7 @@ class DependencyStore(Repository):
     async def sweep(self) -> UnblockResult:
         """Advance all runs and batches that a call to `unblock` has missed."""
         parameters = {"namespace": self._context.namespace}
-        pending = await self._context.database.write_statement(
+        pending = await self._context.database.read_statement(
             lambda connection: {kind for (kind,) in connection.execute(_ANY_PENDING, parameters)}
         )
         if not pending:

@@ -32,6 +32,7 @@ from actorjobs._store.queues.poll import RECENT_CLAIM_SECONDS, PartitionSnapshot
 from actorjobs._store.records import SOON_SECONDS, PollResult, QueueInfo
 from actorjobs._store.reports import Backlog, QueueCounts
 from actorjobs._store.schema.columns import Values, force_index, to_micros
+from actorjobs._store.schema.connections import TextConnection
 from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, queues, runs
 from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.corruption import sanitize_row
@@ -131,15 +132,18 @@ class QueueStore(Repository):
 
         return await self._context.database.write(work)
 
-    @reads
-    def poll(
-        self, connection: Connection, owner: str, names: Sequence[str] | None, claimed: Sequence[str] = ()
-    ) -> PollResult:
+    async def poll(self, owner: str, names: Sequence[str] | None, claimed: Sequence[str] = ()) -> PollResult:
         """Fetch due times, settings, cancellations and pending sweeps for a worker.
 
         Due times are reported for the queues in `names`, or for all queues if `names`
         is `None`. Between full scans, only the runs in `claimed` are checked for cancellations.
         """
+        database = self._context.database
+        return await database.read_statement(lambda connection: self._poll(connection, owner, names, claimed))
+
+    def _poll(
+        self, connection: TextConnection, owner: str, names: Sequence[str] | None, claimed: Sequence[str]
+    ) -> PollResult:
         dialect = self._context.dialect
         syntax = dialect.syntax
         search = self._cursor.begin()

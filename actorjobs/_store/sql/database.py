@@ -186,6 +186,10 @@ class Database(ABC):
     async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
         """Run read-only `work`, with the same errors as `write`."""
 
+    def read_statement(self, work: Callable[[TextConnection], T]) -> Coroutine[Any, Any, T]:
+        """Run read-only `text()` statements, as `read` does."""
+        return self.read(work)
+
     @property
     @abstractmethod
     def engine(self) -> AsyncEngine:
