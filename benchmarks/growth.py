@@ -161,7 +161,7 @@ def _memory(system: System, runs: int) -> float:
         trial.start_worker()
         trial.wait_for_runs(min(runs, trial.plan.concurrency))
         time.sleep(SETTLE_SECONDS)
-        return machine.megabytes(trial.worker_pid)
+        return machine.resident_megabytes(trial.worker_pid)
 
 
 def _row(name: str, unit: str, pairs: Sequence[tuple[float, float]]) -> Row:

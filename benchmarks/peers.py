@@ -8,7 +8,7 @@ The system name `actorjobs postgresql@COMMIT` selects actorjobs at that commit. 
 is skipped, with a reason, if it is not installed or its server is missing.
 
 `--write` updates the tables in benchmarks/README.md and the chart in the main README.
-The `noop` tables have their own date, so that the chart can be remeasured alone.
+`noop`, `footprint` and `quiet` have their own dates, so that each can be remeasured alone.
 `--from` loads the results from files instead of measuring.
 
 `--round-trip MS` puts a proxy with that latency in front of every server. `--write` then
@@ -34,11 +34,12 @@ from benchmarks.harness.plan import ROOT
 from benchmarks.harness.rounds import add_options, finish, measure, new_report, print_line, read_size
 from benchmarks.harness.workloads import WORKLOADS
 from benchmarks.reporting.plot import chart
-from benchmarks.reporting.report import Report, render
+from benchmarks.reporting.report import Measurement, Report, render
 from benchmarks.systems import SYSTEMS, System, find_system, peers, reference_systems
 
 README = ROOT / "benchmarks" / "README.md"
 CHART = ROOT / "docs" / "images" / "speed.svg"
+SEPARATE_WORKLOADS = ("noop", "footprint", "quiet")
 
 
 def main() -> None:
@@ -120,12 +121,13 @@ def write(report: Report) -> None:
     if report.round_trip_ms:
         write_tables(render(report), f"table at {report.round_trip_ms:g} ms")
         return
-    noop = [trial for trial in report.measured if trial.workload == "noop"]
-    others = [trial for trial in report.measured if trial.workload != "noop"]
-    if others:
-        write_tables(render(replace(report, measured=others)), "table")
-    if noop:
-        write_tables(render(replace(report, measured=noop)), "table of noop")
+    sections: dict[str, list[Measurement]] = {}
+    for trial in report.measured:
+        name = f"table of {trial.workload}" if trial.workload in SEPARATE_WORKLOADS else "table"
+        sections.setdefault(name, []).append(trial)
+    for name, measured in sections.items():
+        write_tables(render(replace(report, measured=measured)), name)
+    if "noop" in report.workloads():
         CHART.write_text(chart(report), encoding="utf-8")
         print_line(f"Updated {CHART}")
 

@@ -53,6 +53,8 @@ class Plan:
     """The number of extra queues to declare. Only `benchmarks.growth` sets it."""
     is_traced: bool = False
     has_session: bool = False
+    has_tenant: bool = False
+    has_limit: bool = False
 
     def environment(self) -> dict[str, str]:
         return {VARIABLE: json.dumps(asdict(self))}
@@ -112,6 +114,8 @@ class ProduceRequest:
     """The number of runs per bulk call, or 0 to dispatch individually."""
     per_second: float = 0.0
     """The dispatch rate, or 0 for no limit."""
+    pauses: tuple[float, ...] = ()
+    """The idle seconds before each of the last runs, instead of `per_second`."""
     delays: tuple[float, float] | None = None
     """The range of delays in seconds, sampled uniformly with a fixed seed."""
 

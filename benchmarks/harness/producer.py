@@ -72,6 +72,9 @@ async def _send_in_bulk(sender: Sender, request: ProduceRequest) -> None:
 async def _send_paced(sender: Sender, request: ProduceRequest) -> None:
     messages = request.messages()
     started_at = time.monotonic()
-    for index in range(request.count):
+    for index in range(request.count - len(request.pauses)):
         await asyncio.sleep(started_at + index / request.per_second - time.monotonic())
+        await sender.send(next(messages))
+    for pause in request.pauses:
+        await asyncio.sleep(pause)
         await sender.send(next(messages))

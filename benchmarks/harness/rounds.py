@@ -26,7 +26,8 @@ def print_line(line: str) -> None:
 
 def add_options(parser: argparse.ArgumentParser, *, workloads: Sequence[str]) -> None:
     """Add the options shared by all commands that measure workloads."""
-    parser.add_argument("--workloads", nargs="+", choices=workloads, default=list(workloads), metavar="NAME")
+    default = [name for name in workloads if name != "quiet"]  # Each of its trials takes over six minutes.
+    parser.add_argument("--workloads", nargs="+", choices=workloads, default=default, metavar="NAME")
     parser.add_argument(
         "--runs",
         type=positive_int,

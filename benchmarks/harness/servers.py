@@ -109,11 +109,17 @@ def engine_url(server: str, kind: str) -> URL:
     return make_url(server).set(drivername=_DRIVERS[kind])
 
 
+async def query(database: str, statement: str) -> Any:
+    """Run a statement in a PostgreSQL database, and return its first value, if any."""
+    return await _execute(engine_url(database, POSTGRESQL), statement)
+
+
 async def _execute(url: URL, statement: str) -> Any:
     engine = create_async_engine(url, isolation_level="AUTOCOMMIT")
     try:
         async with engine.connect() as connection:
-            await connection.execute(text(statement))
+            result = await connection.execute(text(statement))
+            return result.scalar() if result.returns_rows else None
     finally:
         with suppress(Exception):
             await engine.dispose()

@@ -106,6 +106,8 @@ class Trial:
             queues=self._queues,
             is_traced=self.system.is_traced,
             has_session=self.system.has_session,
+            has_tenant=self.system.has_tenant,
+            has_limit=self.system.has_limit,
         )
 
     def _delay(self, url: str | None) -> str | None:

@@ -2,24 +2,43 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
+import statistics
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from benchmarks.harness import servers
 from benchmarks.harness.plan import CONCURRENCY, ProduceRequest
-from benchmarks.harness.trial import Trial
+from benchmarks.harness.trial import SETTLE_SECONDS, Trial
 from benchmarks.reporting import machine
-from benchmarks.systems import System
+from benchmarks.systems import POSTGRESQL, System
 
 RUNS = 20_000
 BULK = 1000
 LATENCY_PER_SECOND = 100
 LATENCY_SECONDS = 20.0
+BUSY_RUNS = 300
+QUIET_PAUSES = (15.0,) * 5
+IDLE_SECONDS = 310.0
+"""Longer than five minutes, after which drivers and pools commonly expire what they cache."""
 DELAYS = (4.0, 6.0)
 DELAYED_RUNS = 2000
 RETRIED_RUNS = 1000
 EARLY_MS = -1.0
 """The threshold for an early start. Smaller differences are within clock error."""
+_DISABLE_AUTOVACUUM = """
+DO $$ DECLARE name regclass; BEGIN
+    FOR name IN SELECT relid FROM pg_stat_user_tables LOOP
+        EXECUTE format('ALTER TABLE %s SET (autovacuum_enabled = false)', name);
+    END LOOP;
+END $$
+"""
+_BYTES = {
+    "WAL bytes": "SELECT pg_current_wal_insert_lsn() - '0/0'",
+    "table bytes": "SELECT sum(pg_total_relation_size(relid)) FROM pg_stat_user_tables",
+}
 
 Results = dict[str, float]
 
@@ -75,7 +94,25 @@ def bulk(system: System, size: Size) -> Results:
     runs = size.runs
     with Trial(system, concurrency=size.concurrency) as trial:
         produced = trial.produce(ProduceRequest(job="noop", count=runs, bulk=BULK))
-        return {"bulk dispatch/s": runs / produced.seconds}
+        return {"bulk dispatch/s": runs / produced.seconds, "bulk producer µs": produced.cpu / runs * 1e6}
+
+
+def footprint(system: System, size: Size) -> Results:
+    """Measure the worker's memory after a drain, and the bytes per run on PostgreSQL."""
+    with Trial(system, concurrency=size.concurrency) as trial:
+        if system.store == POSTGRESQL:
+            asyncio.run(servers.query(trial.plan.database, _DISABLE_AUTOVACUUM))
+            asyncio.run(servers.query(trial.plan.database, "CHECKPOINT"))  # This postpones the next timed checkpoint.
+        before = _count_bytes(trial)
+        trial.produce(ProduceRequest(job="noop", count=size.runs))
+        trial.start_worker()
+        trial.wait_for_runs(size.runs)
+        time.sleep(SETTLE_SECONDS)
+        # A share of mapped files would favor actorjobs, whose libraries the driver maps too.
+        memory = machine.anonymous_megabytes(trial.worker_pid)
+        trial.stop_worker()
+        written = {name: (count - before[name]) / size.runs for name, count in _count_bytes(trial).items()}
+        return {"worker MB": memory} | written
 
 
 def io(system: System, size: Size) -> Results:
@@ -88,15 +125,34 @@ def io(system: System, size: Size) -> Results:
 
 def latency(system: System, size: Size) -> Results:
     count = max(1, round(LATENCY_PER_SECOND * size.latency_seconds))
-    return _lateness(system, ProduceRequest(job="latency", count=count, per_second=LATENCY_PER_SECOND))
+    request = ProduceRequest(job="latency", count=count, per_second=LATENCY_PER_SECOND)
+    return lateness(_measure_lateness(system, request))
+
+
+def quiet(system: System, size: Size) -> Results:
+    """Measure the latency of one producer and one worker as their queue goes from busy to idle."""
+    pauses = (*QUIET_PAUSES, IDLE_SECONDS)
+    request = ProduceRequest(job="latency", count=BUSY_RUNS + len(pauses), per_second=LATENCY_PER_SECOND, pauses=pauses)
+    milliseconds = _measure_lateness(system, request)
+    return {
+        "busy ms": statistics.median(milliseconds[:BUSY_RUNS]),
+        "quiet ms": statistics.median(milliseconds[BUSY_RUNS:-1]),
+        "idle ms": milliseconds[-1],
+    }
 
 
 def delayed(system: System, size: Size) -> Results:
-    return _lateness(system, ProduceRequest(job="latency", count=size.delayed, delays=DELAYS))
+    return lateness(_measure_lateness(system, ProduceRequest(job="latency", count=size.delayed, delays=DELAYS)))
 
 
 def retry(system: System, size: Size) -> Results:
-    return _lateness(system, ProduceRequest(job="retry", count=size.retried))
+    return lateness(_measure_lateness(system, ProduceRequest(job="retry", count=size.retried)))
+
+
+def _count_bytes(trial: Trial) -> Results:
+    if trial.system.store != POSTGRESQL:
+        return {}
+    return {name: float(asyncio.run(servers.query(trial.plan.database, query))) for name, query in _BYTES.items()}
 
 
 def _measure_dispatch(trial: Trial, runs: int) -> Results:
@@ -113,10 +169,9 @@ def measure_drain(trial: Trial, runs: int, *extra_args: str) -> Results:
     before = trial.cpu()
     trial.wait_for_runs(initial_count + runs)
     costs = trial.costs(before, initial_count + runs - counted)
-    peak = machine.peak_megabytes(trial.worker_pid)
     performed = trial.recording.runs()[initial_count:]
     seconds = max(run.finished for run in performed) - performed[0].started
-    return {"drain/s": runs / seconds, "worker MB": peak} | costs
+    return {"drain/s": runs / seconds} | costs
 
 
 def _end_to_end(trial: Trial, runs: int) -> Results:
@@ -130,13 +185,14 @@ def _end_to_end(trial: Trial, runs: int) -> Results:
     return {"end to end/s": rate} | {f"end to end {name}": cost for name, cost in costs.items()}
 
 
-def _lateness(system: System, request: ProduceRequest) -> Results:
+def _measure_lateness(system: System, request: ProduceRequest) -> list[float]:
+    """Return how many milliseconds late each run started, in the order of their starts."""
     with Trial(system) as trial:
         trial.warm_up()
         initial_count = trial.recording.count()
         trial.produce(request)
         trial.wait_for_runs(initial_count + request.count)
-        return lateness([run.lateness * 1e3 for run in trial.recording.runs() if run.due_at])
+        return [run.lateness * 1e3 for run in trial.recording.runs() if run.due_at]
 
 
 def lateness(milliseconds: Sequence[float]) -> Results:
@@ -171,13 +227,20 @@ WORKLOADS = {
             Metric("worker µs", digits=0),
             Metric("broker µs", digits=0),
             Metric("database µs", digits=0),
-            Metric("worker MB", digits=0),
         ),
     ),
     "bulk": Workload(
         f"Bulk dispatch of empty jobs, {BULK:,} per call",
         bulk,
-        (Metric("bulk dispatch/s", higher_is_better=True, digits=0, is_compared=True),),
+        (
+            Metric("bulk dispatch/s", higher_is_better=True, digits=0, is_compared=True),
+            Metric("bulk producer µs", digits=0),
+        ),
+    ),
+    "footprint": Workload(
+        "Memory, and bytes per run on PostgreSQL",
+        footprint,
+        (Metric("worker MB", digits=0), Metric("WAL bytes", digits=0), Metric("table bytes", digits=0)),
     ),
     "io": Workload(
         "Throughput of 10 ms jobs at a concurrency of 100 (ideal: 10,000/s)",
@@ -193,6 +256,11 @@ WORKLOADS = {
         "Time from dispatch to start, at 100 runs per second",
         latency,
         (Metric("p50 ms", is_compared=True), Metric("p90 ms"), Metric("p99 ms", is_compared=True), Metric("max ms")),
+    ),
+    "quiet": Workload(
+        "Time from dispatch to start, as a queue goes from busy to idle",
+        quiet,
+        tuple(Metric(name, is_compared=True) for name in ("busy ms", "quiet ms", "idle ms")),
     ),
     "delayed": Workload("Lateness of runs delayed by 4 to 6 seconds", delayed, (*_LATE, Metric("early", digits=0))),
     "retry": Workload("Lateness of retries with a 1-second backoff", retry, (*_LATE, Metric("early", digits=0))),

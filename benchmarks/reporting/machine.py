@@ -78,14 +78,9 @@ def _lines(path: Path) -> list[str]:
         return []
 
 
-def peak_megabytes(root: int) -> float:
-    """Return the sum of the peak resident memory of each process in the tree."""
-    return sum(_status(pid, "VmHWM") for pid in process_tree(root))
-
-
-def megabytes(root: int) -> float:
-    """Return the current resident memory of the process tree."""
-    return sum(_status(pid, "VmRSS") for pid in process_tree(root))
+def resident_megabytes(pid: int) -> float:
+    """Return the resident memory of one process. A sum of these would count shared memory repeatedly."""
+    return _megabytes(f"/proc/{pid}/status", "VmRSS")
 
 
 def proportional_megabytes(root: int) -> float:
@@ -96,10 +91,6 @@ def proportional_megabytes(root: int) -> float:
 def anonymous_megabytes(root: int) -> float:
     """Return the tree's memory without mapped files, counting shared pages only once."""
     return sum(_megabytes(f"/proc/{pid}/smaps_rollup", "Pss_Anon") for pid in process_tree(root))
-
-
-def _status(pid: int, name: str) -> float:
-    return _megabytes(f"/proc/{pid}/status", name)
 
 
 def _megabytes(file: str, name: str) -> float:

@@ -48,6 +48,10 @@ class System:
     """Whether every span is recorded and exported in batches."""
     has_session: bool = False
     """Whether each dispatch joins an application transaction, which then commits."""
+    has_tenant: bool = False
+    """Whether runs are dispatched for a tenant, under `TenantIsolation`."""
+    has_limit: bool = False
+    """Whether the `noop` job has a limit whose `by=` reads the payload."""
     round_trip_ms: float = 0.0
     """The latency to add to every round trip to the database or the broker."""
     unsupported: frozenset[str] = frozenset()
@@ -74,15 +78,10 @@ class System:
         return f"{ACTORJOBS} {RABBITMQ}+{POSTGRESQL}" if self.broker else f"{ACTORJOBS} {POSTGRESQL}"
 
 
-def _actorjobs_system(
-    store: str, broker: str | None, processes: int = 1, *, is_traced: bool = False, has_session: bool = False
-) -> System:
+def _actorjobs_system(store: str, broker: str | None, processes: int = 1) -> System:
     servers = store if broker is None else f"{broker}+{store}"
     return System(
-        name=f"{ACTORJOBS} {servers}"
-        + (f" x{processes}" if processes > 1 else "")
-        + (" traced" if is_traced else "")
-        + (" session" if has_session else ""),
+        name=f"{ACTORJOBS} {servers}" + (f" x{processes}" if processes > 1 else ""),
         module=ACTORJOBS,
         store=store,
         broker=broker,
@@ -91,8 +90,6 @@ def _actorjobs_system(
             *("--log-level", "warning", "--processes", "{processes}"),
         ),
         processes=processes,
-        is_traced=is_traced,
-        has_session=has_session,
         retains="every run and attempt",
         accepts="the commit",
         acknowledges="the commit of the attempt's outcome",
@@ -214,9 +211,14 @@ _ACTORJOBS_SYSTEMS = [
 ]
 
 _VARIANTS = [
-    _actorjobs_system(POSTGRESQL, broker, **{variant: True})
-    for variant in ("is_traced", "has_session")
-    for broker in (None, RABBITMQ)
+    variant
+    for plain in (_actorjobs_system(POSTGRESQL, None), _actorjobs_system(POSTGRESQL, RABBITMQ))
+    for variant in (
+        replace(plain, name=f"{plain.name} traced", is_traced=True),
+        replace(plain, name=f"{plain.name} session", has_session=True),
+        replace(plain, name=f"{plain.name} tenant", has_tenant=True),
+        replace(plain, name=f"{plain.name} limited", has_limit=True),
+    )
 ]
 
 SYSTEMS: dict[str, System] = {system.name: system for system in [*_ACTORJOBS_SYSTEMS, *_VARIANTS, *_PEERS]}

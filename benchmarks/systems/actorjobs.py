@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import Any
 
 from pydantic import BaseModel
@@ -44,7 +44,7 @@ class Numbered(Welcome):
     index: int
 
 
-@aj.job("bench:noop", queue=QUEUE)
+@aj.job("bench:noop", queue=QUEUE, limits=[aj.Concurrency(1, by="email")] if plan.has_limit else [])
 async def noop(payload: Welcome) -> None:
     if sampler.is_enabled:  # Start at the first run, to exclude startup costs.
         sampler.start()
@@ -85,6 +85,7 @@ runtime = aj.Runtime(
     namespace=plan.name,
     jobs=[job for job, _ in JOBS.values()],
     queues=dict.fromkeys(declared_queues(plan), plan.concurrency),
+    policy=aj.TenantIsolation() if plan.has_tenant else None,
 )
 
 
@@ -128,4 +129,5 @@ async def open_sender() -> AsyncGenerator[_Sender]:
             # A client connects to the broker in the background. Wait, as no system is timed while connecting.
             while runtime.health:
                 await asyncio.sleep(0.005)
-        yield _Sender()
+        with aj.tenant("acme") if plan.has_tenant else nullcontext():
+            yield _Sender()

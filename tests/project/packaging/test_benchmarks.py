@@ -141,6 +141,13 @@ def test_paced_producer_dispatches_sequentially() -> None:
     assert sender.max_in_flight == 1
 
 
+def test_paced_producer_pauses_before_its_last_runs() -> None:
+    sender = FakeSender()
+    asyncio.run(produce(sender, ProduceRequest(job="latency", count=3, per_second=1e6, pauses=(0.02,))))
+    _, previous, last = sender.sent
+    assert last.due_at - previous.due_at > 0.019
+
+
 def test_request_round_trips_through_json_with_the_same_delays() -> None:
     request = ProduceRequest(job="latency", count=100, delays=(4.0, 6.0))
     decoded = ProduceRequest.from_json(request.to_json())
@@ -260,7 +267,15 @@ def test_tables_go_between_the_markers() -> None:
         peers.replace_tables("nothing here", "new")
 
 
-@pytest.mark.parametrize("name", ["table", "table of noop", "table at 1 ms", "table at 5 ms", "table of claims"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "table",
+        "table at 1 ms",
+        "table at 5 ms",
+        *(f"table of {name}" for name in (*peers.SEPARATE_WORKLOADS, "claims")),
+    ],
+)
 def test_readme_has_table_markers(name: str) -> None:
     readme = peers.README.read_text(encoding="utf-8")
     assert "new" in peers.replace_tables(readme, "new", name)
@@ -276,14 +291,15 @@ def test_results_with_latency_replace_only_their_own_tables(tmp_path: Path, monk
     assert "Added round trip: 5 ms." in written
 
 
-def test_noop_results_replace_only_their_own_tables(
-    report: Report, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("name", ["noop", "footprint", "quiet"])
+def test_separate_workloads_replace_only_their_own_tables(
+    name: str, report: Report, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     others = "<!-- table -->others<!-- end of table -->"
     monkeypatch.setattr(peers, "README", tmp_path / "README.md")
     monkeypatch.setattr(peers, "CHART", tmp_path / "speed.svg")
-    peers.README.write_text(f"<!-- table of noop --><!-- end of table of noop -->{others}", encoding="utf-8")
-    peers.write(replace(report, measured=[trial for trial in report.measured if trial.workload == "noop"]))
+    peers.README.write_text(f"<!-- table of {name} --><!-- end of table of {name} -->{others}", encoding="utf-8")
+    peers.write(replace(report, measured=[replace(trial, workload=name) for trial in report.measured]))
     written = peers.README.read_text(encoding="utf-8")
     assert written.endswith(others)
     assert f"Measured: {report.when}." in written
