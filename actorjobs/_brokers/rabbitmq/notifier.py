@@ -214,9 +214,12 @@ class RabbitNotifier(Notifier):
         if consumer is None or delay > 0:
             self._publisher.announce(attempts, delay, share=is_restricted)
         else:
-            attempts = [attempt for attempt in attempts if not consumer.reuse_job_message(attempt)]
+            held = {attempt for attempt in attempts if consumer.reuse_job_message(attempt)}
+            unannounced = [attempt for attempt in attempts if attempt not in held]
             # A fast pool would finish the runs before separate messages could show them.
-            self._publisher.announce(attempts, share=consumer.pace.is_fast or is_restricted)
+            self._publisher.announce(unannounced, share=consumer.pace.is_fast or is_restricted)
+            # During a deploy, only another worker may have the job.
+            attempts = unannounced + [attempt for attempt in held if not self.listener.has_job(attempt.job)]
         super().notify(queue, attempts, delay)
 
     def _should_notify_via_store(self, queue: str) -> bool:

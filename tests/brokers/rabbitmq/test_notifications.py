@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from itertools import groupby
 from typing import Any, cast
 
 import pytest
@@ -329,8 +330,8 @@ async def test_channel_is_replaced_ten_seconds_after_its_twentieth_message_and_c
 
 async def test_channel_must_carry_twenty_messages_per_queue(client: Worker, rabbit: RecordingBroker) -> None:
     client.notifier.notify("other", attempts(1, "other"))
-    for count in (38, 1, 1):
+    for count in (38, 1, 20, 1):
         await notify(client, attempts(count))
         await asyncio.sleep(60)
     channels = [message.channel for message in rabbit.published]
-    assert [channel is channels[0] for channel in channels] == [True] * 40 + [False]
+    assert [len(list(messages)) for _, messages in groupby(channels)] == [40, 20, 1]

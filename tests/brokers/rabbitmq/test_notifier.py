@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -243,14 +244,20 @@ async def test_only_runs_without_a_job_message_get_a_notification(worker: Worker
     assert announced(rabbit.published) == [("a", 1), ("c", 1)]
 
 
-async def test_store_notifies_only_runs_without_a_job_message(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_store_notifies_no_run_that_this_worker_holds_and_can_perform(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # A worker that only consumes has never declared the queue for its publisher.
     monkeypatch.setattr(Publisher, "is_ready", lambda *_: False)
     worker.can_commit.clear()
-    await worker.receive(job("a"), job("b"))
+    await worker.receive(job("a"), job("b"), job("d"))
     worker.notifier.notify("work", [attempt("a")])
     worker.notifier.notify("work", [attempt("b"), attempt("c")])
     assert worker.store.notified == [("work", 1)]
+
+    worker.notifier.listener = replace(worker.notifier.listener, has_job=lambda _job: False)
+    worker.notifier.notify("work", [attempt("d")])
+    assert worker.store.notified == [("work", 1)] * 2
 
 
 # Recovering

@@ -1,4 +1,4 @@
-"""A worker keeps its prepared statements for as long as it lives, so they must survive a migration."""
+"""A worker keeps its prepared statements for a long time, so they must survive a migration."""
 
 from __future__ import annotations
 
