@@ -129,15 +129,13 @@ def newest(session: nox.Session) -> None:
 
 @nox.session
 def matrix(session: nox.Session) -> None:
-    """Run scripts/fresh and some server tests on every Python, or those in $ACTORJOBS_MATRIX."""
+    """Run some server tests on the Pythons between the oldest and the newest, or those in $ACTORJOBS_MATRIX."""
     session.env["ACTORJOBS_GROUP"] = "full"
     selection = select("(slow or server or long) and not (long and server)", MATRIX_TESTS)
-    commands = []
-    for version in os.environ.get("ACTORJOBS_MATRIX", "").split() or PYTHONS:
-        if not session.posargs:
-            commands.append(["scripts/fresh", version])
-        if session.posargs or version not in (PYTHONS[0], PYTHONS[-1]):
-            commands.append(pytest_on(version, session.posargs or selection))
+    versions = os.environ.get("ACTORJOBS_MATRIX", "").split() or PYTHONS
+    if not session.posargs:  # The other sessions cover the oldest and the newest.
+        versions = [version for version in versions if version not in (PYTHONS[0], PYTHONS[-1])]
+    commands = [pytest_on(version, session.posargs or selection) for version in versions]
     with use_servers(session, *QUICK_SERVERS):
         run(session, *commands)
 
@@ -147,7 +145,7 @@ def lowest(session: nox.Session) -> None:
     """Run a selection with the oldest libraries that pyproject.toml allows."""
     session.env.update(ACTORJOBS_RESOLUTION="lowest", ACTORJOBS_VENV=f"{sys.prefix}-lowest")
     with use_servers(session, *QUICK_SERVERS):
-        run(session, ["scripts/test", *(session.posargs or select("not (long and server)", LOWEST_TESTS))])
+        run(session, ["scripts/pytest", *(session.posargs or select("not (long and server)", LOWEST_TESTS))])
 
 
 @nox.session(name="all")
@@ -199,7 +197,7 @@ def python(module: str, *arguments: str) -> list[str]:
 
 def pytest_on(version: str, arguments: Sequence[str]) -> list[str]:
     """Return the command for pytest on an installed Python, or else on the one from Debian unstable."""
-    command = ["scripts/test", "--python", version, *arguments]
+    command = ["scripts/pytest", "--python", version, *arguments]
     if succeeds(f"source scripts/_env && find_python {version}"):
         return command
     return ["scripts/newest", f"python{version}", *command]
