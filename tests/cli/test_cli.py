@@ -104,7 +104,7 @@ def test_dispatch_from_file_reports_the_runs_before_an_error(
 def test_queues_list_shows_the_effective_concurrency(shell: Shell, cli: Cli) -> None:
     def concurrency() -> list[str]:
         [row] = [line for line in cli("queues", "list")[1].splitlines() if "emails" in line]
-        return row.split()[4:]
+        return row.split()[5:]
 
     cli("dispatch", "mail:welcome", '{"email": "ada"}')
     assert concurrency() == ["10"]

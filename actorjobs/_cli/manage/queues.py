@@ -26,6 +26,7 @@ Name = Annotated[str, typer.Argument(metavar="QUEUE", help="The name of the queu
 LIST_COLUMNS = (
     Column("queue"),
     Column("waiting"),
+    Column("ready"),
     Column("running"),
     Column("paused"),
     Column("concurrency", rank=1),
@@ -37,6 +38,8 @@ LIST_COLUMNS = (
 @with_client
 async def list_queues(runtime: Runtime, as_json: JsonOption = False) -> None:
     """List all queues with their waiting and running runs.
+
+    A waiting run is also "ready" once it is due.
 
     The "concurrency" column is per worker process. It shows the value from `queues scale`,
     or else the values that the workers use, or else the value that the application declares.
@@ -122,9 +125,9 @@ def _print_queues(
 ) -> None:
     def format_row(queue: QueueInfo) -> Sequence[object]:
         is_paused = "yes" if queue.is_paused else "no"
-        waiting = f"{queue.waiting} (+{queue.unrecorded} unrecorded)" if queue.unrecorded else queue.waiting
+        ready = f"{queue.ready} (+{queue.unrecorded} unrecorded)" if queue.unrecorded else queue.ready
         concurrency = _format_concurrency(runtime, queue, workers)
-        return queue.name, waiting, queue.running, is_paused, concurrency, queue.reason
+        return queue.name, queue.waiting, ready, queue.running, is_paused, concurrency, queue.reason
 
     print_list(queues, LIST_COLUMNS, format_row, as_json)
 
