@@ -29,7 +29,7 @@ PUBLISHERS = {"producer", "publish_pika"}
 
 EXPECTED_OUTPUT = {
     "account_events": ("ada: [100, 70, 0]", "alan: [50, 30]"),
-    "welcome_mail": ("sent: succeeded", "rejected before dispatch: payload.title", "without a mailer: Run"),
+    "welcome_mail": ("Welcome, ada@example.org!",),
     "reports_generate": (
         "generated: pdf:16",
         "generated: csv:0",
