@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import runpy
 import shlex
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 from uuid import uuid4
 
 import aio_pika
@@ -21,6 +23,7 @@ from sqlalchemy import text
 
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq.topology import Topology
+from actorjobs.testing.harness import JobHarness
 from tests.brokers.topologies import forget
 from tests.project.docs.blocks import blocks_of, inline_code_of
 from tests.store.databases import create_database, drop_database
@@ -69,41 +72,26 @@ def save_files(directory: Path) -> None:
             (directory / block.file).write_text(block.text, encoding="utf-8")
 
 
-async def send_request(curl: str, port: int) -> httpx.Response:
-    """Send the request of a curl command, without depending on curl."""
+async def sign_up(curl: str, port: int) -> str:
+    """Send the request of a curl command, without depending on curl, and return the run's ID."""
     _, url, *arguments = shlex.split(curl, comments=True)
     options = dict(zip(arguments[::2], arguments[1::2], strict=True))
     name, value = options["-H"].split(": ")
     url = url.replace("localhost:8000", f"http://127.0.0.1:{port}")
     async with httpx.AsyncClient(timeout=TIMEOUT_SECONDS, trust_env=False) as client:
-        method = "POST" if "-d" in options else "GET"
-        return await client.request(method, url, headers={name: value}, content=options.get("-d"))
-
-
-async def sign_up(post: str, get: str, port: int) -> str:
-    """Send the README's requests, wait until the run has succeeded, and return its ID."""
-    response = await send_request(post, port)
+        response = await client.post(url, headers={name: value}, content=options["-d"])
     assert response.status_code == 202
     run_id: str = response.json()["run"]
-    assert (await send_request(get, port)).status_code == 404
-    get = get.replace("RUN", run_id)
-    assert (await send_request(get.replace("acme", "globex"), port)).status_code == 404
-
-    async def has_succeeded() -> bool:
-        return bool((await send_request(get, port)).json()["state"] == "succeeded")
-
-    await becomes(has_succeeded)
-    assert (await send_request(get, port)).json()["progress"]["message"] == "Sent"
     return run_id
 
 
 @asynccontextmanager
 async def run_service(directory: Path, variables: dict[str, str]) -> AsyncIterator[str]:
-    """Follow the README, sign up twice, and yield the second run's ID."""
+    """Follow the README, sign up twice, and yield the second run's ID while the processes are running."""
     [script] = [block.text for block in blocks_of(README) if "uvicorn shop" in block.text]
     [greeting] = [code for code in inline_code_of(README) if "Welcome to" in code]
-    *commands, post, get = script.splitlines()
-    upgrade, serve, work = (shlex.split(line, comments=True) for line in commands)
+    _install, *commands, curl = script.splitlines()
+    serve, work = (shlex.split(line, comments=True) for line in commands)
     save_files(directory)
 
     port = free_port()
@@ -111,20 +99,21 @@ async def run_service(directory: Path, variables: dict[str, str]) -> AsyncIterat
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     environment["UVICORN_PORT"] = str(port)
 
-    await asyncio.to_thread(subprocess.check_call, upgrade, cwd=directory, env=environment)
+    if "ACTORJOBS_STORE_URL" in variables:
+        [upgrade] = re.findall(r"^actorjobs db .*", README, re.MULTILINE)
+        await asyncio.to_thread(subprocess.check_call, upgrade.split(), cwd=directory, env=environment)
     with start(serve, directory, environment) as web, start(work, directory, environment) as worker:
         await until(lambda: web.has_logged("Uvicorn running"))
-        await sign_up(post, get, port)
-        run_id = await sign_up(post, get, port)
-        assert worker.has_logged(greeting)
+        await sign_up(curl, port)
+        yield await sign_up(curl, port)
+        await until(lambda: worker.has_logged(greeting))
         assert not web.has_logged("Traceback")
         assert not worker.has_logged("Traceback")
-        yield run_id
 
 
 async def check_store(runtime: aj.Runtime, run_id: str) -> None:
     async with runtime.client():
-        run = await runtime.runs.get(run_id)
+        run = await runtime.runs.wait(run_id, TIMEOUT_SECONDS)
         assert (run.state, run.tenant) == ("succeeded", "acme")
         async with runtime.store.engine.connect() as connection:
             assert await connection.scalar(text("SELECT count(*) FROM users")) == 2
@@ -135,26 +124,48 @@ def run_python(directory: Path, *arguments: str) -> subprocess.CompletedProcess[
     return subprocess.run(command, cwd=directory, env=clean_environment(), text=True, capture_output=True, check=True)
 
 
-def read_output(program: str) -> list[str]:
-    """Return the lines that the README shows below a program, or in its comments."""
-    blocks = blocks_of(README)
-    for block in blocks:
-        if block.text.startswith(f"$ python {program}"):
-            return block.text.splitlines()[1:]
-    [source] = [block.text for block in blocks if block.file == program]
-    return re.findall(r"print\(.*  # (.*)", source)
+def read_source(program: str) -> str:
+    [source] = [block.text for block in blocks_of(README) if block.file == program]
+    return source
 
 
-@pytest.mark.parametrize(
-    ("program", "errors"), [("hello.py", []), ("receipts.py", []), ("billing.py", ["Card blocked"])]
-)
-def test_program_prints_the_same_output_twice(program: str, errors: list[str], tmp_path: Path) -> None:
+@pytest.mark.parametrize("program", ["hello.py", "pool.py"])
+def test_program_prints_the_same_output_twice(program: str, tmp_path: Path) -> None:
     save_files(tmp_path)
     for _ in range(2):
-        result = run_python(tmp_path, program)
-        assert result.stdout.splitlines() == read_output(program)
-        assert result.stderr.count("Traceback") == len(errors)
-        assert all(error in result.stderr for error in errors)
+        result = run_python(tmp_path, "-W", "error", program)
+        assert result.stdout.splitlines() == re.findall(r"print\(.*  # (.*)", read_source(program))
+        assert result.stderr == ""
+
+
+async def test_dead_actor_is_replaced_and_every_connection_is_closed(tmp_path: Path, sqlite_url: str) -> None:
+    save_files(tmp_path)
+    program = runpy.run_path(str(tmp_path / "pool.py"))
+    actors: list[Any] = []
+
+    class Recorded(program["Analyst"]):
+        async def on_start(self) -> None:
+            await super().on_start()
+            actors.append(self)
+
+    queues = {"queries": aj.Queue(1, actor=Recorded)}
+    async with JobHarness(program["double"], queues=queues, store=sqlite_url) as jobs:
+        for number in range(2):
+            run = await program["double"].dispatch(number)
+            await jobs.advance(seconds=1)
+            assert (await run.result(), (await run.run()).failures) == (2 * number, 0)
+            if number == 0:
+                await actors[0].db.close()
+    assert len(actors) == 2
+    with pytest.raises(ValueError, match="no active connection"):
+        await actors[1].db.execute("SELECT 1")
+
+
+async def test_schedule_runs_every_night(tmp_path: Path, sqlite_url: str, capsys: pytest.CaptureFixture[str]) -> None:
+    save_files(tmp_path)
+    async with JobHarness(runpy.run_path(str(tmp_path / "nightly.py"))["runtime"], store=sqlite_url) as jobs:
+        await jobs.advance(days=2)
+    assert capsys.readouterr().out == "Sales are up\n" * 2
 
 
 def test_test_passes_without_warnings(tmp_path: Path) -> None:
@@ -197,12 +208,12 @@ async def has_consumer(url: str, name: str) -> bool:
 @pytest.mark.skipif(program() is None, reason="rotel is not installed. It may have no wheel for this platform.")
 @pytest.mark.parametrize("protocol", ["grpc", "http/protobuf"])
 async def test_dispatch_and_attempt_form_one_trace(protocol: str, tmp_path: Path) -> None:
-    endpoint, use_http = (code.split("=") for code in inline_code_of(README) if code.startswith("OTEL_"))
+    [endpoint] = (code.split("=") for code in inline_code_of(README) if code.startswith("OTEL_"))
     assert endpoint[1] == "http://localhost:4317"  # The standard port for gRPC.
     with receiving(tmp_path) as receiver:
         variables = {endpoint[0]: receiver.variables(protocol)["OTEL_EXPORTER_OTLP_ENDPOINT"]}
         if protocol != "grpc":
-            variables[use_http[0]] = use_http[1]
+            variables["OTEL_EXPORTER_OTLP_PROTOCOL"] = protocol
         variables["OTEL_BSP_SCHEDULE_DELAY"] = "50"  # Don't wait five seconds for each export.
 
         async with run_service(tmp_path, variables) as run_id:
