@@ -1,7 +1,7 @@
 """Behaviors that must be the same in every kind of handler.
 
 Each test is a row, and `KINDS` has the columns. A cell may differ only if it is in
-`DIFFERENCES`, and therefore in docs/reference/differences.md.
+`DIFFERENCES`, and therefore in docs/reference/job-rules.md.
 """
 
 from __future__ import annotations
@@ -226,6 +226,6 @@ def test_django(tmp_path: Path) -> None:
 
 
 def test_differences_are_documented() -> None:
-    page = (ROOT / "docs/reference/differences.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/job-rules.md").read_text(encoding="utf-8")
     for handler, subject in DIFFERENCES:
         assert f"| {handler} | {subject} |" in page

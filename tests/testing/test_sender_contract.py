@@ -1,6 +1,6 @@
 """Dispatches that must have the same outcome with every sender.
 
-`DIFFERENCES` lists the exceptions, which docs/reference/differences.md documents.
+`DIFFERENCES` lists the exceptions, which docs/reference/job-rules.md documents.
 """
 
 from __future__ import annotations
