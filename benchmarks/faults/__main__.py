@@ -21,7 +21,7 @@ from typing import Any
 
 import actorjobs
 from benchmarks.faults.cell import Cell
-from benchmarks.faults.report import PAGE, render, update_page, update_summary
+from benchmarks.faults.report import RESULTS_PAGE, SUMMARY_PAGE, render, update_page, update_summary
 from benchmarks.faults.results import Result, Results, has_failed
 from benchmarks.faults.scenarios import FAULTS, Round, is_applicable
 from benchmarks.faults.servers import Postgres, RabbitMQ, Server, ServerError, Valkey
@@ -142,8 +142,8 @@ def _check_environments(systems: Sequence[System], *, install: bool) -> None:
 def _publish(results: Results, *, write: bool) -> None:
     print(render(results))
     if write:
-        page = update_page(PAGE.read_text(encoding="utf-8"), results)
-        PAGE.write_text(update_summary(page, results), encoding="utf-8")
+        RESULTS_PAGE.write_text(update_page(RESULTS_PAGE.read_text(encoding="utf-8"), results), encoding="utf-8")
+        SUMMARY_PAGE.write_text(update_summary(SUMMARY_PAGE.read_text(encoding="utf-8"), results), encoding="utf-8")
 
 
 def main() -> int:

@@ -12,7 +12,8 @@ from benchmarks.harness.plan import ROOT
 from benchmarks.reporting.report import table
 from benchmarks.systems import ACTORJOBS
 
-PAGE = ROOT / "docs" / "explanation" / "fault-tolerance.md"
+RESULTS_PAGE = ROOT / "benchmarks" / "fault-tolerance.md"
+SUMMARY_PAGE = ROOT / "docs" / "explanation" / "fault-tolerance.md"
 
 _Column = tuple[str, Callable[[Outcome, Result], object]]
 

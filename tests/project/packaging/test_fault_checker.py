@@ -13,7 +13,7 @@ import pytest
 from benchmarks.faults import evidence
 from benchmarks.faults.analysis import History, Outcome, analyze
 from benchmarks.faults.evidence import EVIDENCE_FILE, POISON, Event, read_events, record
-from benchmarks.faults.report import PAGE, render_sections, update_page, update_summary
+from benchmarks.faults.report import RESULTS_PAGE, SUMMARY_PAGE, render_sections, update_page, update_summary
 from benchmarks.faults.results import TARGETS, Result, Results, has_failed
 from benchmarks.faults.scenarios import is_applicable
 from benchmarks.harness.plan import ROOT
@@ -226,11 +226,12 @@ def test_new_results_replace_only_the_cells_that_are_measured_again() -> None:
 
 def test_published_tables_match_the_saved_results() -> None:
     results = Results.load(ROOT / "benchmarks" / "faults.json")
-    page = PAGE.read_text(encoding="utf-8")
+    page = RESULTS_PAGE.read_text(encoding="utf-8")
     assert all(section in page for section in render_sections(results).values())
     assert update_page(page, results) == page
-    assert update_summary(page, results) == page
-    killed = update_summary(page, results_of("kill", "actorjobs", PASSING))
+    summary = SUMMARY_PAGE.read_text(encoding="utf-8")
+    assert update_summary(summary, results) == summary
+    killed = update_summary(summary, results_of("kill", "actorjobs", PASSING))
     assert "| ? s if it restarts, otherwise 5 s (? s with `lease=3`) |" in killed
-    restarted = update_summary(page, results_of("restart", "actorjobs", PASSING))
+    restarted = update_summary(summary, results_of("restart", "actorjobs", PASSING))
     assert "| 5 s if it restarts, otherwise ? s (? s with `lease=3`) |" in restarted
