@@ -29,6 +29,7 @@ PUBLISHED = (
     "examples/billing/*.*",
     "examples/documents/*.py",
     "examples/support_agent/*.py",
+    "benchmarks/results/*",
     "compose.yaml",
 )
 CLI_PLACEHOLDER = "<!-- commands: written when the site is built -->"

@@ -225,7 +225,7 @@ def test_new_results_replace_only_the_cells_that_are_measured_again() -> None:
 
 
 def test_published_tables_match_the_saved_results() -> None:
-    results = Results.load(ROOT / "benchmarks" / "faults.json")
+    results = Results.load(ROOT / "benchmarks" / "results" / "faults.json")
     page = RESULTS_PAGE.read_text(encoding="utf-8")
     assert all(section in page for section in render_sections(results).values())
     assert update_page(page, results) == page
