@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -12,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from actorjobs import __version__
-from tests.project.docs.blocks import blocks_of
 from tests.support import ROOT
 
 IN_BOTH = (
@@ -80,11 +80,9 @@ def test_wheel_works_in_a_clean_environment(packages: tuple[Path, Path], tmp_pat
     run(sys.executable, "-m", "uv", "venv", "--python", sys.executable, bin_directory.parent)
     install = (sys.executable, "-m", "uv", "pip", "install", "--python", bin_directory / "python")
     run(*install, "--resolution", resolution, packages[1])
-    page = (ROOT / "docs" / "explanation" / "concepts.md").read_text(encoding="utf-8")
-    [first] = [block.text for block in blocks_of(page) if block.file == "first.py"]
-    (tmp_path / "first.py").write_text(first, encoding="utf-8")
-    assert run(bin_directory / "python", "first.py", directory=tmp_path).startswith("sent to ada@example.org")
-    run(bin_directory / "actorjobs", "worker", "first:runtime", "--burst", directory=tmp_path)
+    shutil.copy(ROOT / "examples" / "welcome_mail.py", tmp_path)
+    assert run(bin_directory / "python", "welcome_mail.py", directory=tmp_path) == "Welcome, ada@example.org!\n"
+    run(bin_directory / "actorjobs", "worker", "welcome_mail:runtime", "--burst", directory=tmp_path)
 
 
 def test_pipx_runs_the_wheel(packages: tuple[Path, Path], tmp_path: Path) -> None:
