@@ -96,7 +96,7 @@ async def test_run_that_reports_progress_is_not_stuck(stores: Stores, sqlite_url
     assert await may_be_stuck()
     assert await save_update(store, claim.fence, "progress", '{"fraction":0.5}')
     assert not await may_be_stuck()
-    await clock.advance(seconds=120)
+    await clock.advance(seconds=601)
     assert await may_be_stuck()
 
 
