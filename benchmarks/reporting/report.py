@@ -19,6 +19,7 @@ NOTE = (
     "Each value is the median of {repeats} alternating trials, and † marks trials that differ by 25% or more. "
     "Differences under 25% count as equal."
 )
+SINGLE_NOTE = "Each value comes from a single trial. Differences under 25% count as equal."
 RATIOS = "A ratio in parentheses divides a system's result by the result for actorjobs on the same servers."
 _NONE = "-"
 
@@ -147,7 +148,7 @@ def table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def render(report: Report) -> str:
     """Render all workloads, skipped systems and failures as Markdown."""
-    note = NOTE.format(repeats=report.repeat_range)
+    note = SINGLE_NOTE if report.repeat_range == "1" else NOTE.format(repeats=report.repeat_range)
     is_compared = _has_comparison(trial.system for trial in report.measured)
     parts = [describe_session(report), f"{note} {RATIOS}" if is_compared else note, _describe_retention(report)]
     for workload in report.workloads():
