@@ -100,6 +100,14 @@ def test_dispatch_from_file_reports_the_runs_before_an_error(
     assert cli.json("dispatch", "mail:welcome", "--file", "emails.jsonl", status=1) == {"accepted": 1, "rejected": []}
 
 
+def test_queues_list_tells_waiting_runs_from_ready_runs(cli: Cli) -> None:
+    for delay in ("0", "3600"):
+        cli("dispatch", "mail:welcome", '{"email": "ada"}', "--delay", delay)
+    header, *rows = (line.split()[:3] for line in cli("queues", "list")[1].strip().splitlines())
+    assert header == ["queue", "waiting", "ready"]
+    assert ["emails", "2", "1"] in rows
+
+
 @pytest.mark.slow
 def test_queues_list_shows_the_effective_concurrency(shell: Shell, cli: Cli) -> None:
     def concurrency() -> list[str]:

@@ -110,6 +110,14 @@ async def test_run_page_collapses_older_errors_and_events(shop: Shop) -> None:
     assert all(f'id="attempt-{number}"' in text for number in range(1, 15))
 
 
+@pytest.mark.slow
+async def test_delayed_run_is_waiting_but_not_ready(shop: Shop) -> None:
+    run = await order.options(delay=3600).dispatch(Order(id=1))
+    assert run.id in await shop.text("/runs", q="state:waiting")
+    queues = await shop.text("/queues")
+    assert (">Ready<" in queues, ">Waiting<" in queues) == (True, False)
+
+
 async def test_small_batch_gets_a_small_chart(shop: Shop) -> None:
     async with shop.runtime.batch("letters") as batch:
         await batch.dispatch(order, Order(id=1))
