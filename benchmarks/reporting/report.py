@@ -59,15 +59,16 @@ class Report:
 
     @classmethod
     def load(cls, *paths: Path) -> Report:
-        """Load and merge reports, renumbering the repeats so that they stay distinct."""
+        """Load and merge reports, renumbering the repeats so that those of each system stay distinct."""
         reports = [cls.from_json(path.read_text(encoding="utf-8")) for path in paths]
         if len({report.round_trip_ms for report in reports}) > 1:
             raise ValueError("Expected reports with the same round trip, got several. Load them separately.")
         merged = reports[0]
         for report in reports[1:]:
-            before = {name: merged.repeat_count(name) for name in merged.workloads()}
+            before = {(trial.workload, trial.system): merged.repeat_count(trial.workload) for trial in merged.measured}
             merged.measured += [
-                replace(trial, repeat=trial.repeat + before.get(trial.workload, 0)) for trial in report.measured
+                replace(trial, repeat=trial.repeat + before.get((trial.workload, trial.system), 0))
+                for trial in report.measured
             ]
             merged.skipped = {**report.skipped, **merged.skipped}
             merged.versions |= report.versions
