@@ -66,7 +66,8 @@ def test_distributions_contain_exactly_the_expected_files(packages: tuple[Path, 
 def test_description_has_no_relative_links(packages: tuple[Path, Path]) -> None:
     with zipfile.ZipFile(packages[1]) as archive:
         metadata = archive.read(f"actorjobs-{__version__}.dist-info/METADATA").decode()
-    assert "pip install 'actorjobs[starlette,postgres,otel,dashboard,reload]' pytest-asyncio\n" in metadata
+    assert "pip install actorjobs\n" in metadata
+    assert "pip install 'actorjobs[starlette,otel]' uvicorn\n" in metadata
     assert metadata.count("](") == metadata.count("](https://")
 
 
