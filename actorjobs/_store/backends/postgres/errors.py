@@ -9,16 +9,19 @@ from actorjobs._store.sql.error_codes import Code, ErrorCodes
 
 _SERIAL_KEYS = {f"{table}_pkey" for table in SERIAL_TABLES}
 _UNIQUE_VIOLATION = "23505"
-_STALE_STATEMENT = "0A000"
-"""The code for an unsupported feature, which includes a prepared statement whose result type has changed."""
+_STALE_STATEMENT = "stale statement"
+"""The code for a prepared statement whose result type has changed.
+
+Its SQLSTATE also stands for every unsupported feature, and SQLAlchemy 2.1 drops it.
+"""
 _STALE_SEQUENCE = "stale sequence"
 """The code for a unique violation on a generated ID, which is not a data error."""
 
 
 def _read_code(error: Any) -> Code:
+    if type(error).__name__ == "InvalidCachedStatementError":  # asyncpg and SQLAlchemy each have such a class.
+        return _STALE_STATEMENT
     code: Code = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)  # psycopg2 has only `pgcode`.
-    if code is None and getattr(error.__cause__, "sqlstate", None) == _STALE_STATEMENT:
-        return _STALE_STATEMENT  # SQLAlchemy 2.1 does not copy this code from asyncpg's exception.
     if code == _UNIQUE_VIOLATION:
         # psycopg has `diag`, and SQLAlchemy chains asyncpg's exception.
         sources = (error, getattr(error, "diag", None), error.__cause__)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from sqlalchemy import text
+from sqlalchemy import Connection, text
 
 import actorjobs as aj
-from tests.store.databases import admin_engine, create_database, drop_database
+from actorjobs._support.clock import SystemClock
+from tests.store.databases import admin_engine, create_database, drop_database, opening
 from tests.support.waiting import TIMEOUT_SECONDS
 
 performed: list[int] = []
@@ -53,3 +54,18 @@ async def test_runs_continue_after_a_schema_change(postgres_server: str, change:
         await admin.dispose()
         await drop_database(postgres_server, url)
     assert performed == list(range(20))
+
+
+async def test_unsupported_feature_is_not_retried(postgres_url: str) -> None:
+    """It has the same SQLSTATE as a statement that a migration has invalidated."""
+    attempts: list[Connection] = []
+
+    def lock_aggregate(connection: Connection) -> None:
+        attempts.append(connection)
+        connection.exec_driver_sql("SELECT count(*) FROM actorjobs_runs FOR UPDATE")
+
+    async with opening(postgres_url) as open_store:
+        store = await open_store("default", SystemClock())
+        with pytest.raises(aj.errors.StoreUnavailable, match="aggregate"):
+            await store._context.database.read(lock_aggregate)
+    assert len(attempts) == 1
