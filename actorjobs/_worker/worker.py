@@ -106,6 +106,7 @@ class Worker:
         finally:  # This also runs if `stop` itself is canceled.
             cancel_work(self.pools, self.executor, CancelReason.SHUTDOWN)
             self.executor.abandon_all(CancelReason.SHUTDOWN)
+            # If every handler has finished, a pool that one of them started may still be needed by the context.
             if self.owns_process and has_interrupted:
                 terminate_subprocesses(self._app_subprocesses)  # Do this before other workers can claim the runs.
             try:

@@ -118,6 +118,35 @@ def test_interrupting_a_run_leaves_the_pool_of_the_context_to_the_context(shell:
     assert worker.wait(60) == 0
 
 
+LAZY_POOL_APP = """
+import asyncio, multiprocessing, pathlib
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import asynccontextmanager
+import actorjobs as aj
+
+pool = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
+
+@asynccontextmanager
+async def context():
+    yield
+    with pool:
+        pool.submit(pathlib.Path("flushed").touch).result()
+
+@aj.job("compute")
+async def compute() -> int:
+    return await asyncio.wrap_future(pool.submit(abs, -1))
+
+runtime = aj.Runtime(jobs=[compute], context=context)
+"""
+
+
+def test_graceful_shutdown_leaves_a_pool_that_a_handler_started_to_the_context(shell: Shell) -> None:
+    (shell.directory / "shop.py").write_text(LAZY_POOL_APP)
+    shell("dispatch", "compute", "{}")
+    shell("worker", "--burst")
+    assert (shell.directory / "flushed").exists()
+
+
 def terminate_descendants(pid: int, number: int) -> None:
     for child in children_of(pid):
         terminate_descendants(child, number)
