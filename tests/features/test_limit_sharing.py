@@ -49,6 +49,7 @@ async def dispatch_all(runtime: aj.Runtime, *jobs: Any) -> None:
     await advance(10)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("cap", ["tenant=acme", "tenant", "job=invoices:number", "queue=default"])
 @pytest.mark.parametrize("by", ["tenant", None])
 async def test_cap_does_not_lift_a_mutex(every_url: str, cap: str, by: str | None) -> None:

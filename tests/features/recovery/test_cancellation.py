@@ -21,6 +21,7 @@ from tests.features.recovery.shop import (
 )
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("command", ["id", "filter", "tenant", "batch"])
 async def test_canceled_dead_letter_is_not_recovered(shop: Shop, command: str) -> None:
     failing.update({"a", "b"})

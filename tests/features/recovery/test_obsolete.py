@@ -140,6 +140,7 @@ async def test_advice_keeps_a_child_whose_parent_has_yet_to_fail(shop: Shop) -> 
     assert "runs cancel" not in advice
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("how", ["cancel", "force", "delete", "retention"])
 async def test_children_share_the_fate_of_a_durable_parent(shop: Shop, how: str) -> None:
     parent = await shop.fail(order.options(retention=600).dispatch(["a", "b"]), "a", "b")
@@ -216,6 +217,7 @@ async def test_paced_retry_keeps_the_order_of_children(shop: Shop) -> None:
     assert effects == [*"1234", "send"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("job", [order, statement], ids=["plain", "ordered"])
 @pytest.mark.parametrize("is_paced", [False, True])
 async def test_bulk_retry_restores_a_canceled_parent_with_its_children(shop: Shop, job: Any, is_paced: bool) -> None:

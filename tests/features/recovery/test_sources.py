@@ -12,6 +12,7 @@ from tests.features.recovery.shop import Shop, billing, charge, check, effects, 
 from tests.store.conformance.support import claim_new_run, end
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("order", ["run", "run, batch", "batch, run", "batch, filter"])
 async def test_batch_retry_leaves_a_separate_cancellation(
     shop: Shop, order: str, caplog: pytest.LogCaptureFixture
@@ -38,6 +39,7 @@ async def test_batch_retry_leaves_a_separate_cancellation(
     assert effects == ["a", "fraud", "receipt", "report"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("order", ["inner", "inner, outer", "inner, wait, outer", "outer, inner"])
 async def test_batch_retry_leaves_a_separately_canceled_nested_batch(
     shop: Shop, order: str, caplog: pytest.LogCaptureFixture
@@ -113,6 +115,7 @@ async def test_batch_retry_restores_expired_runs_and_their_dependents(
     assert "did not restore" not in caplog.text
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("cause", ["canceled", "expired", "batch", "deleted"])
 async def test_batch_retry_names_the_outside_dependency_to_retry(
     shop: Shop, cause: str, caplog: pytest.LogCaptureFixture

@@ -23,6 +23,7 @@ async def fail_three_ticks(shop: Shop, overlap: Any) -> list[str]:
     return sorted(run.id for run in await shop.runs.list())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("command", ["retry", "replay"])
 @pytest.mark.parametrize("overlap", ["skip", "queue", "cancel_running"])
 async def test_ticks_are_recovered_one_at_a_time(shop: Shop, overlap: str, command: str) -> None:
