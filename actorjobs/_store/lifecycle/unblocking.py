@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 import orjson
-from sqlalchemy import Connection, Table, bindparam, func, or_, select, text, update
+from sqlalchemy import Connection, Table, bindparam, case, func, or_, select, text, update
 
 from actorjobs._codec import MAX_SIZE
 from actorjobs._codec.encryption import is_encrypted
@@ -145,8 +145,13 @@ _LOCK_BLOCKED = (
     .where(among(runs.c.id), unindexed(runs.c.namespace == bindparam("namespace"), *IS_BLOCKED))
     .with_for_update(skip_locked=True)
 )
-_RUN_DEPENDENCIES = select(dependencies.c.dependent_id, dependencies.c.depends_on_id).join(
-    runs, runs.c.id == dependencies.c.depends_on_id
+_SUCCESSOR_ID = case((upstream_runs.c.state != RunState.SUCCEEDED.value, upstream_runs.c.replayed_as))
+"""The ID of the run that has superseded a dependency, or NULL.
+
+A successor inherits the dependents, except those that a transaction has yet to commit.
+"""
+_RUN_DEPENDENCIES = select(dependencies.c.dependent_id, dependencies.c.depends_on_id, _SUCCESSOR_ID).join(
+    upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id
 )
 _other = dependencies.alias("other_waits")
 
@@ -165,7 +170,7 @@ _HAS_PENDING_DEPENDENCY = (
     .where(_other.c.dependent_id == dependencies.c.dependent_id)
     .where(
         or_(
-            upstream_runs.c.state.not_in([RunState.SUCCEEDED.value, *_CANCELS_DEPENDENTS]),
+            upstream_runs.c.state.not_in([RunState.SUCCEEDED.value, *_CANCELS_DEPENDENTS]) & _SUCCESSOR_ID.is_(None),
             (batches.c.state != BatchState.SUCCEEDED.value) & batches.c.has_lost_run.is_(None),
         )
     )
@@ -401,10 +406,13 @@ def _decide_locked(context: StoreContext, connection: Connection, run_ids: Colle
         # A dependency may be retried or replayed concurrently, and then its dependents must
         # keep waiting. Lock the dependencies and decide again before canceling anything.
         awaited = connection.execute(_RUN_DEPENDENCIES.where(dependencies.c.dependent_id.in_(to_cancel))).all()
-        locked = _lock(connection, runs, {depends_on_id for _, depends_on_id in awaited})
+        locked = _lock(connection, runs, {depends_on_id for _, depends_on_id, _ in awaited})
         for run_id in to_cancel:
             del decisions[run_id]
-        undecided = {run_id for run_id, depends_on_id in awaited if depends_on_id not in locked}
+        if successors := {old_id: new_id for _, old_id, new_id in awaited if new_id is not None}:
+            redirect_dependents(context, connection, successors)
+        checked = locked - successors.keys()  # The next sweep checks the successors.
+        undecided = {run_id for run_id, depends_on_id, _ in awaited if depends_on_id not in checked}
         decisions |= _decide(connection, [run_id for run_id in to_cancel if run_id not in undecided])
     return decisions
 
@@ -446,6 +454,7 @@ class _UnmetDependency(TypedRow):
     dependent_id: str
     depends_on_id: str
     run_state: str | None
+    successor_id: str | None
     batch_id: str | None
     has_lost_run: bool | None
 
@@ -456,12 +465,18 @@ class _UnmetDependency(TypedRow):
             return "can never succeed, because one of its runs was deleted" if self.has_lost_run else None
         if self.run_state is None:
             return "was deleted"
+        if self.successor_id is not None:
+            return "was superseded"
         return _CANCELS_DEPENDENTS.get(self.run_state)
 
 
 _UNMET = (
     _UnmetDependency.select(
-        dependencies, run_state=upstream_runs.c.state, batch_id=batches.c.id, has_lost_run=batches.c.has_lost_run
+        dependencies,
+        run_state=upstream_runs.c.state,
+        successor_id=_SUCCESSOR_ID,
+        batch_id=batches.c.id,
+        has_lost_run=batches.c.has_lost_run,
     )
     .select_from(WITH_UPSTREAM)
     .where(among(dependencies.c.dependent_id), IS_DECLARED)

@@ -12,6 +12,7 @@ import actorjobs as aj
 from actorjobs._model.streams import without_retracted
 from actorjobs.testing.harness import JobHarness
 from tests.features.recovery.shop import (
+    JOBS,
     Shop,
     charge,
     checkout,
@@ -208,3 +209,24 @@ async def test_rewind_replaces_a_canceled_child_that_has_a_key(shop: Shop, addre
     await shop.runs.retry(failed.id, from_step="ship")
     await shop.work(100)
     assert effects == ["invoice", address]
+
+
+@pytest.mark.parametrize("commits", ["before the replay runs", "after the replay has succeeded"])
+@pytest.mark.parametrize("state", ["dead_lettered", "canceled"])
+async def test_dependency_that_commits_after_a_replay_follows_it(postgres_url: str, state: str, commits: str) -> None:
+    """On PostgreSQL, a replay neither sees nor waits for the application's open transaction."""
+    effects.clear()
+    async with JobHarness(*JOBS, store=postgres_url) as harness:
+        shop = Shop(harness)
+        payment = await shop.fail(charge.options(delay=60 if state == "canceled" else 0).dispatch("a"), "a")
+        if state == "canceled":
+            await payment.cancel()
+        async with shop.runtime.store.engine.begin() as tx:
+            await charge.options(after=payment, tx=tx).dispatch("receipt")
+            await shop.runs.replay(payment.id)
+            if commits == "after the replay has succeeded":
+                await shop.work(90)
+                assert effects == ["a"]
+        await shop.work(90)
+        await shop.work()
+    assert effects == ["a", "receipt"]
