@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -147,6 +148,8 @@ async def test_run_changing_state_is_counted_once(any_url: str) -> None:
 def connections_to(port: int | None) -> Iterator[socket.socket]:
     """Yield every socket that this process has open to `port`."""
     for number in os.listdir("/proc/self/fd"):
+        if not Path("/proc/self/fd", number).is_socket():  # `socket()` would fail without closing the duplicate.
+            continue
         with suppress(OSError), socket.socket(fileno=os.dup(int(number))) as sock:
             if sock.family == socket.AF_INET and sock.getpeername()[1] == port:
                 yield sock
