@@ -53,6 +53,8 @@ class Node:
                 "bin_dir": str(programs),
                 "data_dir": str(self._data),
                 "authentication": {"superuser": {"username": "actorjobs"}, "replication": {"username": "replicator"}},
+                # The asynchronous standby may be ahead of the new leader, which cannot commit until it has a standby.
+                "remove_data_directory_on_diverged_timelines": True,
                 "basebackup": ["no-sync", {"checkpoint": "fast"}],
                 "parameters": {"unix_socket_directories": str(self._servers.directory)},
             },
