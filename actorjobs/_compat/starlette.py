@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Iterable
 from typing import Any
 
 
@@ -12,7 +13,16 @@ def has_default_lifespan(router: object) -> bool:
 
 
 def _includes_default(lifespan: Any, router: object) -> bool:
-    if getattr(lifespan, "__qualname__", "").startswith("_merge_lifespan_context."):
-        parts = inspect.getclosurevars(inspect.unwrap(lifespan)).nonlocals.values()
-        return any(_includes_default(part, router) for part in parts)
-    return lifespan.__class__.__name__ == "_DefaultLifespan" and lifespan._router is router
+    if lifespan.__class__.__name__ == "_DefaultLifespan":
+        return lifespan._router is router
+    return any(_includes_default(part, router) for part in _list_parts(lifespan))
+
+
+def _list_parts(lifespan: Any) -> Iterable[object]:
+    """Return the lifespans that FastAPI has combined into this one."""
+    name = getattr(lifespan, "__qualname__", "")
+    if name == "APIRouter._lifespan":  # FastAPI 0.170.12
+        return list(lifespan.__self__._lifespan_contexts)
+    if name.startswith("_merge_lifespan_context."):  # FastAPI 0.170.1 and earlier
+        return inspect.getclosurevars(inspect.unwrap(lifespan)).nonlocals.values()
+    return ()

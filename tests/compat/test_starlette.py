@@ -15,3 +15,9 @@ def test_default_lifespan_is_found_below_included_routers(is_default: bool, rout
     for _ in range(routers):
         app.include_router(APIRouter())
     assert has_default_lifespan(app.router) == is_default
+
+
+def test_replaced_lifespan_is_not_the_default() -> None:
+    app = FastAPI()
+    app.router.lifespan_context = lambda _: nullcontext()
+    assert not has_default_lifespan(app.router)
