@@ -150,8 +150,11 @@ _SUCCESSOR_ID = case((upstream_runs.c.state != RunState.SUCCEEDED.value, upstrea
 
 A successor inherits the dependents, except those that a transaction has yet to commit.
 """
-_RUN_DEPENDENCIES = select(dependencies.c.dependent_id, dependencies.c.depends_on_id, _SUCCESSOR_ID).join(
-    upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id
+_SUCCESSORS = select(upstream_runs.c.id, _SUCCESSOR_ID.label("successor_id")).where(
+    among(upstream_runs.c.id), _SUCCESSOR_ID.is_not(None)
+)
+_RUN_DEPENDENCIES = select(dependencies.c.dependent_id, dependencies.c.depends_on_id).join(
+    runs, runs.c.id == dependencies.c.depends_on_id
 )
 _other = dependencies.alias("other_waits")
 
@@ -406,13 +409,14 @@ def _decide_locked(context: StoreContext, connection: Connection, run_ids: Colle
         # A dependency may be retried or replayed concurrently, and then its dependents must
         # keep waiting. Lock the dependencies and decide again before canceling anything.
         awaited = connection.execute(_RUN_DEPENDENCIES.where(dependencies.c.dependent_id.in_(to_cancel))).all()
-        locked = _lock(connection, runs, {depends_on_id for _, depends_on_id, _ in awaited})
+        locked = _lock(connection, runs, {depends_on_id for _, depends_on_id in awaited})
         for run_id in to_cancel:
             del decisions[run_id]
-        if successors := {old_id: new_id for _, old_id, new_id in awaited if new_id is not None}:
+        successors = {row.id: row.successor_id for row in connection.execute(_SUCCESSORS, {"ids": list(locked)})}
+        if successors:
             redirect_dependents(context, connection, successors)
         checked = locked - successors.keys()  # The next sweep checks the successors.
-        undecided = {run_id for run_id, depends_on_id, _ in awaited if depends_on_id not in checked}
+        undecided = {run_id for run_id, depends_on_id in awaited if depends_on_id not in checked}
         decisions |= _decide(connection, [run_id for run_id in to_cancel if run_id not in undecided])
     return decisions
 

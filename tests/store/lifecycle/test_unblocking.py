@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 
 import pytest
-from sqlalchemy import select
+from sqlalchemy import Connection, Table, select
 
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import NextAttempt
@@ -17,6 +17,7 @@ from actorjobs._store.durable.inbox import Message
 from actorjobs._store.lifecycle import unblocking
 from actorjobs._store.records import UnblockResult
 from actorjobs._store.reports import Dependency
+from actorjobs._store.schema.bulk import update_runs
 from actorjobs._store.schema.tables import batches
 from actorjobs._store.store import Store
 from actorjobs._support.clock import VirtualClock
@@ -267,6 +268,25 @@ async def test_merged_payload_must_fit_the_size_limit_in_bytes(stores: Stores, e
     await end(store, dependency, result=f'{{"s":"{text}"}}')
     result = await unblock(store, dependency.run_id)
     assert (list_due(result), [summary.run_id for summary in result.failed]) == ([fitting], [large])
+
+
+async def test_dependency_that_is_replayed_just_before_its_lock_cancels_nothing(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original, replay = await insert_runs(store, envelope(), envelope())
+    [dependent] = await insert_runs(store, after(original))
+    await write_row(store, original, state=RunState.CANCELED.value)
+    lock = unblocking._lock
+
+    def replay_and_lock(connection: Connection, table: Table, ids: Collection[str]) -> set[str]:
+        if original in ids:  # This replay began before the dependent was committed, so it has not redirected it.
+            update_runs(connection, {original: {"replayed_as": replay}})
+        return lock(connection, table, ids)
+
+    monkeypatch.setattr(unblocking, "_lock", replay_and_lock)
+    assert not (await sweep(store)).canceled
+    [dependency] = await store.dependencies.list_for_runs([dependent])
+    assert dependency.depends_on_id == replay
 
 
 # Queries
