@@ -23,6 +23,6 @@ def _list_parts(lifespan: Any) -> Iterable[object]:
     name = getattr(lifespan, "__qualname__", "")
     if name == "APIRouter._lifespan":  # FastAPI 0.170.12
         return list(lifespan.__self__._lifespan_contexts)
-    if name.startswith("_merge_lifespan_context."):  # FastAPI 0.170.1 and earlier
+    if name.startswith("_merge_lifespan_context."):  # FastAPI 0.170.10 and earlier
         return inspect.getclosurevars(inspect.unwrap(lifespan)).nonlocals.values()
     return ()
