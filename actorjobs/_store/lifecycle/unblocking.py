@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 import orjson
-from sqlalchemy import Connection, Table, bindparam, case, func, or_, select, text, update
+from sqlalchemy import Connection, Table, bindparam, func, or_, select, text, update
 
 from actorjobs._codec import MAX_SIZE
 from actorjobs._codec.encryption import is_encrypted
@@ -145,8 +145,14 @@ _LOCK_BLOCKED = (
     .where(among(runs.c.id), unindexed(runs.c.namespace == bindparam("namespace"), *IS_BLOCKED))
     .with_for_update(skip_locked=True)
 )
-_SUCCESSOR_ID = case((upstream_runs.c.state != RunState.SUCCEEDED.value, upstream_runs.c.replayed_as))
-"""The ID of the run that has superseded a dependency, or NULL.
+_successors = runs.alias("successors")
+_SUCCESSOR_ID = (
+    select(_successors.c.id)
+    .where(_successors.c.id == upstream_runs.c.replayed_as, upstream_runs.c.state != RunState.SUCCEEDED.value)
+    .correlate(upstream_runs)
+    .scalar_subquery()
+)
+"""The ID of the run that has superseded a dependency, or NULL if there is none or it was deleted.
 
 A successor inherits the dependents, except those that a transaction has yet to commit.
 """

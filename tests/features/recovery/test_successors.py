@@ -230,3 +230,31 @@ async def test_dependency_that_commits_after_a_replay_follows_it(postgres_url: s
         await shop.work(90)
         await shop.work()
     assert effects == ["a", "receipt"]
+
+
+async def fail_and_lose_the_replay(shop: Shop) -> aj.RunHandle[Any]:
+    """Return the dead letter of the key "a", which has outlasted its replay."""
+    payment = await shop.fail(charge.options(idempotency_key="a").dispatch("a"), "a")
+    replay = await shop.fail(payment.replay(), "a")
+    await shop.runs.delete(replay.id)
+    return payment
+
+
+async def test_link_waits_for_a_dead_letter_whose_replay_was_deleted(shop: Shop) -> None:
+    payment = await fail_and_lose_the_replay(shop)
+    keyed = charge.options(idempotency_key="a", on_failed_key="return")
+    await aj.chain(keyed.step("a"), charge.step("receipt")).dispatch()
+    await shop.work(90)
+    await shop.runs.retry(payment.id, force=True)
+    await shop.work()
+    assert effects == ["a", "receipt"]
+
+
+async def test_batch_fails_with_a_dead_letter_whose_replay_was_deleted(shop: Shop) -> None:
+    await fail_and_lose_the_replay(shop)
+    keyed = charge.options(idempotency_key="a", on_failed_key="return")
+    async with shop.runtime.batch("day", then=charge.envelope("report"), catch=charge.envelope("alert")) as batch:
+        await batch.dispatch(keyed, "a")
+    await aj.chain(keyed.step("a"), charge.step("receipt")).dispatch()
+    await shop.work(90)
+    assert effects == ["alert"]
