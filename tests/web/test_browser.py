@@ -114,6 +114,15 @@ async def test_failed_runs_are_retried_on_a_phone(browser: Browser, site: tuple[
 
 
 @pytest.mark.long
+async def test_ready_runs_are_labeled_ready_on_a_phone(browser: Browser, site: tuple[Shop, str]) -> None:
+    """The table's header is hidden, so the label comes from the style sheet."""
+    async with await browser.new_page(viewport={"width": 390, "height": 844}) as page:
+        await page.goto(site[1])
+        label = await page.locator(".queues td.waiting").first.evaluate("td => getComputedStyle(td, '::after').content")
+    assert label == '" ready"'
+
+
+@pytest.mark.long
 async def test_sign_in_form_is_centered_on_a_phone(browser: Browser, shop: Shop) -> None:
     del shop.browser.headers["authorization"]
     async with await browser.new_page(viewport={"width": 390, "height": 844}) as page:
