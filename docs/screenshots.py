@@ -34,9 +34,6 @@ def main() -> None:
         capture(page, "dashboard-run", page.locator("a.open").first.evaluate("link => link.href"))
         page.goto(f"{url}batches")
         capture(page, "dashboard-batch", page.locator("a.open").first.evaluate("link => link.href"))
-        phone = browser.new_page(viewport={"width": 390, "height": 844}, is_mobile=True, has_touch=True, **options)
-        phone.goto(url)
-        capture(phone, "dashboard-phone", url)
         browser.close()
         shop.kill()  # A graceful shutdown would wait for the long-running imports.
         shop.wait()
