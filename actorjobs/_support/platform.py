@@ -486,8 +486,12 @@ def receive_sigterm(take_pipe: Callable[[], int | None]) -> None:
 
 
 def wait_interruptibly(future: futures.Future[T]) -> T:
-    """Return the future's result. On Windows, Ctrl+C cannot interrupt a wait, so poll."""
-    while not IS_POSIX and not future.done():
+    """Return the future's result, polling so that Ctrl+C takes effect.
+
+    A signal does not interrupt a wait on Windows. Elsewhere, it does not if it arrives
+    just before the wait begins, or is delivered to another thread.
+    """
+    while not future.done():
         with suppress(TimeoutError):
             future.exception(_INTERRUPT_POLL_INTERVAL)
     return future.result()

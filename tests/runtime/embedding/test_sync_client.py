@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -62,6 +63,20 @@ def test_process_with_an_open_client_exits(source: str, tmp_path: Path) -> None:
 def test_ids_differ_after_a_fork_without_hooks(tmp_path: Path) -> None:
     """uWSGI forks in this way."""
     assert len(set(run_script(FORK_WITHOUT_HOOKS, tmp_path).split())) == 4
+
+
+def test_ctrl_c_interrupts_a_call_without_waking_its_thread(sqlite_url: str) -> None:
+    async def interrupt() -> None:
+        await asyncio.sleep(0.05)  # Let the caller block.
+        signal.raise_signal(signal.SIGINT)  # Like a signal just before the wait, this does not wake the caller.
+        await asyncio.Event().wait()
+
+    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job ignores SIGINT.
+    try:
+        with aj.Runtime(store=sqlite_url).client_sync() as runtime, pytest.raises(KeyboardInterrupt):
+            runtime.run_sync(interrupt)
+    finally:
+        signal.signal(signal.SIGINT, previous_handler)
 
 
 async def test_dispatch_sync_works_beside_another_loop(sqlite_url: str) -> None:
