@@ -122,3 +122,26 @@ async def test_failing_sweep_keeps_its_error_while_the_worker_leads(
         lease._rank = 1
         await call_again()
         assert maintenance.errors == {}
+
+
+async def test_interrupted_sweep_is_retried_before_the_next_interval(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def disconnect(*_args: object) -> None:
+        raise StoreUnavailable("The connection was closed.")
+
+    monkeypatch.setattr(retention, "RETENTION_INTERVAL", 3600.0)
+    monkeypatch.setattr(retention, "RETRY_INTERVAL", 0.01)
+    async with make_runtime().client() as runtime, AsyncExitStack() as stack:
+        store = get_store(runtime)
+        await cancel_run(store, *await insert_runs(store, envelope()))
+        services = core_on(store, SystemClock())
+        maintenance = Maintenance(services, Lease(clock=SystemClock()))
+        maintenance.add(retention.retention_task(services, dict.fromkeys(TERMINAL, -1.0)))
+        with monkeypatch.context() as fault:
+            fault.setattr(Retention, "_delete_runs", disconnect)
+            maintenance.start(stack)
+            await until(lambda: maintenance.errors)
+        maintenance.periodics["retention"].run_soon()  # Skip the backoff. This call finishes only the other sweeps.
+        await until(lambda: not maintenance.errors)
+        assert (await store.runs.list(RunFilter(), limit=1, cursor=None)).runs == []
