@@ -189,17 +189,29 @@ async def test_work_that_outlives_its_parent_is_recovered(shop: Shop, story: str
 
 async def test_retry_counts_the_children_that_it_does_not_include(shop: Shop) -> None:
     parent = await shop.fail(order.dispatch(["a", "b", "c"]), "a", "b", "c")
+    await shop.runtime.queues.pause("default")  # The note would differ once the parent reaches its next child.
+    await shop.work()
     result = await shop.runs.retry_many(job=order.name)
     [note] = result.notes
     assert result.done == 2
     assert "2 other dead-lettered child runs" in note
     assert f"`runs retry --parent {parent.id}`" in note
+    await shop.runtime.queues.resume("default")
     await shop.work()
     assert effects == ["a"]
 
     await shop.runs.retry_many(parent=parent.id)
     assert (await shop.recover()).notes == ()
     assert sorted(effects) == ["a", "b", "c", "ship"]
+
+
+async def test_retry_counts_the_children_that_the_parent_continued_without(shop: Shop) -> None:
+    parent = await shop.fail(fallback.dispatch(), "first card", "second card")
+    [note] = (await shop.runs.retry_many(job=fallback.name)).notes
+    assert "has stopped waiting for 1 dead-lettered child run" in note
+    assert f"`runs retry --parent {parent.id} --force`" in note
+    await shop.work()
+    assert effects == ["second card"]
 
 
 async def recover_slowly(shop: Shop, **options: Any) -> None:
