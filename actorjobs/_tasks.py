@@ -384,7 +384,7 @@ class Periodic:
 
     Each consecutive failure doubles the delay, up to `MAX_BACKOFF`. A call that takes
     longer than `CALL_TIMEOUT` is canceled and counts as a failure. A successful call
-    clears the last error, unless `is_failing()` returns `True`.
+    clears the last error and ends the backoff, unless `is_failing()` returns `True`.
     """
 
     def __init__(
@@ -447,7 +447,7 @@ class Periodic:
                 timer.cancel()
 
     def _next_delay(self) -> float:
-        if self._consecutive_failures:
+        if self._consecutive_failures or self._is_failing():
             return self._backoff.after(self._consecutive_failures + 1, self._random.random)
         return self._interval.after(1, self._random.random)
 

@@ -12,8 +12,6 @@ from actorjobs._worker.maintenance.task import MaintenanceTask, throttle
 EXPIRY_INTERVAL = 1.0
 EXPIRE_LIMIT = 500
 RETENTION_INTERVAL = 60.0
-RETRY_INTERVAL = 5.0
-"""The seconds until a failed sweep is retried. Until it succeeds, the worker is not ready."""
 VIRTUAL_RETENTION_INTERVAL = 300.0
 PURGE_LIMIT = 2000
 ONE_WRITER_PURGE_LIMIT = 500
@@ -44,13 +42,11 @@ async def expire(services: Services) -> bool:
     return len(expired) == EXPIRE_LIMIT
 
 
-async def _purge(services: Services, retention: Mapping[RunState, float | None]) -> bool | float:
+async def _purge(services: Services, retention: Mapping[RunState, float | None]) -> bool:
     started_at = services.clock.monotonic()
     limit = ONE_WRITER_PURGE_LIMIT if services.store.has_one_writer else PURGE_LIMIT
     purged = await services.store.retention.purge(retention, limit)
     # On a server, a purge blocks no other transaction, and pausing it would save no work.
     if purged.has_more and services.store.has_one_writer:
         await throttle(services.clock, started_at, share=1 / 2)
-    if not purged.has_more and services.store.retention.is_failing:
-        return RETRY_INTERVAL
     return purged.has_more

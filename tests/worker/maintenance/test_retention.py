@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from actorjobs import _tasks
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import RunFilter, RunState
 from actorjobs._runtime.internals import get_store
@@ -105,6 +106,7 @@ async def test_failing_sweep_keeps_its_error_while_the_worker_leads(
         await until(lambda: periodic.calls > calls)
 
     caplog.set_level(logging.INFO)
+    monkeypatch.setattr(_tasks, "MAX_BACKOFF", 3600.0)
     monkeypatch.setattr(Retention, "_delete_runs", refuse)
     async with make_runtime().client() as runtime, AsyncExitStack() as stack:
         store = get_store(runtime)
@@ -131,7 +133,7 @@ async def test_interrupted_sweep_is_retried_before_the_next_interval(
         raise StoreUnavailable("The connection was closed.")
 
     monkeypatch.setattr(retention, "RETENTION_INTERVAL", 3600.0)
-    monkeypatch.setattr(retention, "RETRY_INTERVAL", 0.01)
+    monkeypatch.setattr(_tasks, "MAX_BACKOFF", 0.01)
     async with make_runtime().client() as runtime, AsyncExitStack() as stack:
         store = get_store(runtime)
         await cancel_run(store, *await insert_runs(store, envelope()))
@@ -142,6 +144,5 @@ async def test_interrupted_sweep_is_retried_before_the_next_interval(
             fault.setattr(Retention, "_delete_runs", disconnect)
             maintenance.start(stack)
             await until(lambda: maintenance.errors)
-        maintenance.periodics["retention"].run_soon()  # Skip the backoff. This call finishes only the other sweeps.
         await until(lambda: not maintenance.errors)
         assert (await store.runs.list(RunFilter(), limit=1, cursor=None)).runs == []
