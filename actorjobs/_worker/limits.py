@@ -9,12 +9,7 @@ from actorjobs._engine.events import TERMINAL_EVENTS, Subscriber
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
 from actorjobs._model.run import Observation
-
-CHECK_INTERVAL = 1.0
-"""Seconds between checks for limited runs in a queue that has no limits of its own.
-
-`dispatch_to`, for example, can put such runs there.
-"""
+from actorjobs._support.pacing import get_pacing
 
 
 class LimitAwareStrategy:
@@ -22,6 +17,7 @@ class LimitAwareStrategy:
 
     def __init__(self, services: Services, *, queue: str, jobs: Mapping[str, int]) -> None:
         self._clock = services.clock
+        self._pacing = get_pacing(services.clock)
         self._notifier = services.notifier
         self._partitions = services.registry.partitions
         self._queue = queue
@@ -35,15 +31,20 @@ class LimitAwareStrategy:
         self.is_expensive = self._partitions.has_any and self._partitions.is_partitioned(self._queue)
         if self.is_expensive:
             return await send(replace(request, partitioned=True))
-        if self._clock.monotonic() >= self._next_check and self._notifier.may_have_limited(
-            self._queue, unpartitioned=self._has_limited_jobs
-        ):
-            # With `include_next_due`, even a single run is followed by another claim, which the plain runs need.
-            result = await send(replace(request, partitioned=True, include_next_due=True))
-            if result.claims or result.next_due == 0:  # There may be more limited runs.
-                return result
-            self._next_check = self._clock.monotonic() + CHECK_INTERVAL
-        return await send(replace(request, jobs=self._unlimited_jobs))
+        plain_request = replace(request, jobs=self._unlimited_jobs)
+        is_check_due = self._clock.monotonic() >= self._next_check
+        if not (is_check_due and self._notifier.may_have_limited(self._queue, unpartitioned=self._has_limited_jobs)):
+            return await send(plain_request)
+
+        # With `include_next_due`, even a single run is followed by another claim, which the plain runs need.
+        limited = await send(replace(request, partitioned=True, include_next_due=True))
+        if limited.claims or limited.next_due == 0:  # There may be more limited runs.
+            return limited
+        self._next_check = self._clock.monotonic() + self._pacing.limit_check_seconds
+        plain = await send(plain_request)
+        # Only the first result says when a rate limit allows the next start.
+        delays = [result.next_due for result in (limited, plain) if result.next_due is not None]
+        return replace(plain, next_due=min(delays, default=None))
 
     def is_main_request(self, request: ClaimRequest) -> bool:
         if self.is_expensive:

@@ -200,3 +200,27 @@ async def test_drain_performs_runs_that_handlers_dispatch_on_a_connection(sqlite
         await jobs[0].dispatch(5)
         await harness.drain()
         assert performed == [5, 4, 3, 2, 1, 0]
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("delay", [0, 30])
+@pytest.mark.parametrize(
+    ("limit", "offsets"),
+    [(aj.Rate(1, per=10), [0, 10, 20]), (aj.Concurrency(1), [0, 0, 0]), (aj.Ordered(), [0, 0, 0])],
+    ids=["rate", "concurrency", "ordered"],
+)
+async def test_limited_runs_start_on_time_in_another_queue(
+    every_url: str, limit: Any, offsets: list[int], delay: int
+) -> None:
+    started: list[int] = []
+
+    @aj.job("harness:limited", limits=limit)
+    async def limited() -> None:
+        started.append(round(harness.clock.monotonic()))
+
+    async with JobHarness(limited, store=every_url, queues={"other": 5}) as harness:
+        await harness.drain()  # The pool has now looked for limited runs, and found none.
+        for _ in offsets:
+            await limited.options(queue="other", delay=delay).dispatch()
+        await harness.advance(100)
+    assert started == [delay + offset for offset in offsets]
