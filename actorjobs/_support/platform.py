@@ -492,8 +492,8 @@ def wait_interruptibly(future: futures.Future[T]) -> T:
     just before the wait begins, or is delivered to another thread.
     """
     while not future.done():
-        with suppress(TimeoutError):
-            future.exception(_INTERRUPT_POLL_INTERVAL)
+        # Catching the `TimeoutError` of `future.result` would also discard one from a signal handler.
+        futures.wait([future], _INTERRUPT_POLL_INTERVAL)
     return future.result()
 
 

@@ -65,15 +65,19 @@ def test_ids_differ_after_a_fork_without_hooks(tmp_path: Path) -> None:
     assert len(set(run_script(FORK_WITHOUT_HOOKS, tmp_path).split())) == 4
 
 
-def test_ctrl_c_interrupts_a_call_without_waking_its_thread(sqlite_url: str) -> None:
+@pytest.mark.parametrize("error", [KeyboardInterrupt, TimeoutError], ids=["Ctrl+C", "deadline"])
+def test_signal_interrupts_a_call_without_waking_its_thread(sqlite_url: str, error: type[BaseException]) -> None:
+    def handle_signal(*_args: object) -> None:
+        raise error
+
     async def interrupt() -> None:
         await asyncio.sleep(0.05)  # Let the caller block.
         signal.raise_signal(signal.SIGINT)  # Like a signal just before the wait, this does not wake the caller.
         await asyncio.Event().wait()
 
-    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job ignores SIGINT.
+    previous_handler = signal.signal(signal.SIGINT, handle_signal)
     try:
-        with aj.Runtime(store=sqlite_url).client_sync() as runtime, pytest.raises(KeyboardInterrupt):
+        with aj.Runtime(store=sqlite_url).client_sync() as runtime, pytest.raises(error):
             runtime.run_sync(interrupt)
     finally:
         signal.signal(signal.SIGINT, previous_handler)
