@@ -123,8 +123,8 @@ async def test_link_stays_intermediate_when_another_dispatch_does_its_work(make_
             await batch.dispatch(aj.chain(latest.step(1), load.step()))
             await batch.dispatch(aj.chain(download.step(2), unique.step(), load.step()))
         assert (await latest.dispatch(1)).existing
-    async with runtime:
         [link] = [run for run in await runtime.runs.list(batch=batch.id, job="chains:load") if run.uniqueness_config]
+    async with runtime:
         await runtime.runs.wait(link.id, timeout=TIMEOUT_SECONDS)
         await runtime.runs.reschedule(duplicate.id, link.inserted_at)
         await ended(runtime, batch)

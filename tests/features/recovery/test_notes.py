@@ -27,6 +27,7 @@ def connect(url: str, shop: Shop) -> aj.Runtime:
 
 @pytest.fixture
 async def operator(every_url: str, shop: Shop) -> AsyncIterator[aj.Runtime]:
+    await shop.work(0)  # The worker's first claim would race with the operator.
     runtime = connect(every_url, shop)
     async with runtime.client():
         yield runtime

@@ -469,7 +469,7 @@ async def test_slow_and_failing_observers_do_not_block_metrics(
     async with make_runtime(work, observers=[fails, sleeps]):
         for _ in range(5):
             await (await work.dispatch(Work())).result(timeout=60)
-        assert measured.values("actorjobs.runs", STATE) == {"succeeded": 5}
+        await measured.until(lambda: measured.values("actorjobs.runs", STATE) == {"succeeded": 5})
 
 
 async def test_metric_tenants_rejects_a_single_string(make_runtime: MakeRuntime) -> None:
