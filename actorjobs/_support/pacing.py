@@ -26,11 +26,6 @@ class Pacing:
     The interval grows so that assignment takes at most a tenth of the time. This
     matters when a queue gets its first limit and all its runs must be assigned.
     """
-    limit_check_seconds: float = 1.0
-    """The interval between checks for limited runs in a queue that has no limits of its own.
-
-    `dispatch_to`, for example, can put such runs there.
-    """
     cold_start_microseconds: int = 100_000
     """The delay between a claim and its handler's start in a newly started process."""
     unblock_delay_seconds: float = 0.05
@@ -48,7 +43,6 @@ _PACED = Pacing()
 _UNPACED = Pacing(
     stopwatch=lambda: 0.0,
     assign_interval_seconds=0.0,
-    limit_check_seconds=0.0,
     cold_start_microseconds=0,
     unblock_delay_seconds=0.0,
     defers_ordered_runs=False,

@@ -9,7 +9,12 @@ from actorjobs._engine.events import TERMINAL_EVENTS, Subscriber
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
 from actorjobs._model.run import Observation
-from actorjobs._support.pacing import get_pacing
+
+CHECK_INTERVAL = 1.0
+"""Seconds between checks for limited runs in a queue that has no limits of its own.
+
+`dispatch_to`, for example, can put such runs there.
+"""
 
 
 class LimitAwareStrategy:
@@ -17,7 +22,6 @@ class LimitAwareStrategy:
 
     def __init__(self, services: Services, *, queue: str, jobs: Mapping[str, int]) -> None:
         self._clock = services.clock
-        self._pacing = get_pacing(services.clock)
         self._notifier = services.notifier
         self._partitions = services.registry.partitions
         self._queue = queue
@@ -32,19 +36,26 @@ class LimitAwareStrategy:
         if self.is_expensive:
             return await send(replace(request, partitioned=True))
         plain_request = replace(request, jobs=self._unlimited_jobs)
-        is_check_due = self._clock.monotonic() >= self._next_check
-        if not (is_check_due and self._notifier.may_have_limited(self._queue, unpartitioned=self._has_limited_jobs)):
+        if not self._needs_check():
             return await send(plain_request)
 
         # With `include_next_due`, even a single run is followed by another claim, which the plain runs need.
         limited = await send(replace(request, partitioned=True, include_next_due=True))
         if limited.claims or limited.next_due == 0:  # There may be more limited runs.
             return limited
-        self._next_check = self._clock.monotonic() + self._pacing.limit_check_seconds
+        self._next_check = self._clock.monotonic() + CHECK_INTERVAL
         plain = await send(plain_request)
         # Only the first result says when a rate limit allows the next start.
         delays = [result.next_due for result in (limited, plain) if result.next_due is not None]
         return replace(plain, next_due=min(delays, default=None))
+
+    def _needs_check(self) -> bool:
+        """Return `True` if a queue without limits must look for limited runs."""
+        if self._clock.is_virtual and self._has_limited_jobs:  # No poll would find the runs of a skipped check.
+            return True
+        if self._clock.monotonic() < self._next_check:
+            return False
+        return self._notifier.may_have_limited(self._queue, unpartitioned=self._has_limited_jobs)
 
     def is_main_request(self, request: ClaimRequest) -> bool:
         if self.is_expensive:
