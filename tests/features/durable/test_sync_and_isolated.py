@@ -50,6 +50,7 @@ async def until_awaiting_message(run_id: str) -> None:
     await becomes(is_awaiting)
 
 
+@pytest.mark.slow_variants
 async def test_sync_handler_repeats_no_recorded_work(every_url: str, make_job: MakeJob, log: str) -> None:
     job = make_job(jobs.order)
     async with aj.Runtime(store=every_url, jobs=[job, jobs.mail]) as runtime:
@@ -73,6 +74,7 @@ async def test_branches_run_sync_steps_and_wait(sqlite_url: str, make_job: MakeJ
     assert sorted(read(log)) == ["a", "b", "b"]
 
 
+@pytest.mark.slow_variants
 async def test_sync_handler_cannot_catch_a_refusal(sqlite_url: str, make_job: MakeJob, log: str) -> None:
     mistakes = {
         "name": "Include the item in the name",

@@ -143,6 +143,7 @@ async def test_retry_of_a_dependency_restores_only_what_it_canceled(
     assert effects == expected
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("is_import_first", [True, False])
 @pytest.mark.parametrize("owner", ["batch", "parent"])
 @pytest.mark.parametrize("in_transaction", [False, True])

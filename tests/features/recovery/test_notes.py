@@ -128,7 +128,8 @@ async def test_payload_can_be_retried_without_the_job_once_it_is_due(shop: Shop,
     assert effects == ["a"]
 
 
-@pytest.mark.parametrize("queue", ["default", "retired"])
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("queue", ["retired", "default"])
 @pytest.mark.parametrize("command", ["retry", "replay", "retry_many", "replay_many"])
 async def test_recovery_names_a_queue_without_a_worker(
     shop: Shop, operator: aj.Runtime, command: str, queue: str, caplog: pytest.LogCaptureFixture

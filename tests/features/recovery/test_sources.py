@@ -239,6 +239,7 @@ async def test_next_attempt_does_not_revive_a_canceled_child(shop: Shop, command
     assert (await shop.state(parent), effects) == ("succeeded", [])
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("mode", ["children", "cancel", "expire", "new"])
 @pytest.mark.parametrize("command", ["retry", "replay"])
 async def test_next_attempt_revives_a_child_that_was_not_withdrawn(shop: Shop, mode: str, command: str) -> None:
