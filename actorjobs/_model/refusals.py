@@ -40,6 +40,10 @@ MUST_RESUME = Refusal(
     "and dispatch the job with a new idempotency key."
 )
 COMPENSATED = Refusal("It has compensated, so it can only start over, with `runs replay` and its ID.")
+CANCELING = Refusal(
+    "It failed while it was being canceled. Use `runs retry` to finish the cancellation, "
+    "or replay it by its ID to undo the cancellation."
+)
 AWAITED_RUN_FAILED = Refusal("A run that it awaited has failed, and must be recovered first.")
 JOURNAL = Refusal("Its journal, or that of a related run, does not allow this command.")
 NEEDS_JOB = Refusal("It could overwrite a newer payload, unless you pass --app or register its job.")

@@ -7,12 +7,15 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
+from actorjobs.testing.harness import JobHarness
 from tests.features.recovery.shop import (
     Shop,
     account,
     charge,
     effects,
     failing,
+    job,
+    perform,
     post,
     price,
     reprice,
@@ -215,3 +218,33 @@ async def test_returned_duplicate_is_not_locked_by_the_callers_transaction(any_u
         async with runtime.store.engine.begin() as first, runtime.store.engine.begin() as second:
             for connection in (first, second):
                 assert (await account.options(tx=connection).dispatch("account")).id == existing.id
+
+
+@pytest.mark.parametrize(
+    ("command", "expected", "state"), [("retry", [], "canceled"), ("replay", ["seat"], "succeeded")]
+)
+async def test_bulk_replay_keeps_the_cancellation_of_a_dead_letter(
+    every_url: str, command: str, expected: list[str], state: str
+) -> None:
+    async def book(run_id: str) -> None:
+        if failing:
+            await shop.runs.cancel(run_id)  # The request arrives during the step's last try.
+        await perform("seat")
+
+    @job("shop:booking")
+    async def booking(ctx: aj.DurableContext) -> None:
+        await ctx.step("book", book, ctx.run_id)
+
+    effects.clear()
+    async with JobHarness(booking, store=every_url) as harness:
+        shop = Shop(harness)
+        handle = await shop.fail(booking.dispatch(), "seat")
+        result = await shop.runs.replay_many(everything=True)
+        await shop.work()
+        assert (effects, await shop.state(handle)) == ([], "dead_lettered")
+        assert "Use `runs retry` to finish the cancellation" in dict(result.failed)[handle.id]
+
+        await getattr(shop.runs, command)(handle.id)
+        await shop.work()
+        latest, *_ = await shop.runs.list()
+        assert (effects, latest.state) == (expected, state)
