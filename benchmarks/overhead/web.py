@@ -17,7 +17,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
-import socket
 import statistics
 import sys
 import tempfile
@@ -34,6 +33,7 @@ from benchmarks.harness.command import parse, positive_float, positive_int
 from benchmarks.harness.workloads import quantile
 from benchmarks.overhead.web_server import FRAMEWORKS
 from benchmarks.systems import POSTGRESQL, RABBITMQ
+from tests.support.ports import free_port
 
 STARTUP_TIMEOUT = 30.0
 WARM_UP_SECONDS = 1.0
@@ -62,9 +62,7 @@ class Window:
 @asynccontextmanager
 async def serving(framework: str, settings: Mapping[str, str]) -> AsyncGenerator[str]:
     """Start a server process with these `ACTORJOBS_*` settings, and yield its URL."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
+    port = free_port()
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("ACTORJOBS_")}
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "benchmarks.overhead.web_server", framework, str(port)),
