@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from actorjobs._engine.events import TERMINAL_EVENTS, Subscriber
 from actorjobs._engine.services import Services
-from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
+from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, earliest
 from actorjobs._model.run import Observation
 
 CHECK_INTERVAL = 1.0
@@ -46,8 +46,7 @@ class LimitAwareStrategy:
         self._next_check = self._clock.monotonic() + CHECK_INTERVAL
         plain = await send(plain_request)
         # Only the first result says when a rate limit allows the next start.
-        delays = [result.next_due for result in (limited, plain) if result.next_due is not None]
-        return replace(plain, next_due=min(delays, default=None))
+        return replace(plain, next_due=earliest(limited.next_due, plain.next_due))
 
     def _needs_check(self) -> bool:
         """Return `True` if a queue without limits must look for limited runs."""

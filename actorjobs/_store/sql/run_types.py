@@ -139,6 +139,10 @@ class SummaryRow(RunStatus):
     def is_cancel_requested(self) -> bool:
         return self.cancel_requested_at is not None
 
+    @property
+    def has_failed_while_canceling(self) -> bool:
+        return self.is_dead_letter and self.is_cancel_requested
+
 
 @dataclass(frozen=True)
 class LockedRun(SummaryRow, LinkedRun):
