@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from datetime import datetime
 from itertools import groupby
 from typing import Any, Final, cast
@@ -20,7 +20,6 @@ from actorjobs._admin.context import AdminContext
 from actorjobs._admin.filters import authorize_batch, check_string
 from actorjobs._admin.runs import LIST_LIMIT, MAX_PAGE_SIZE, Runs
 from actorjobs._codec import decode, encode
-from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.group_commit import group_calls
 from actorjobs._jobs.dispatch.batch import (
     PAGE_SIZE,
@@ -329,12 +328,14 @@ class Batches:
         poll = self._polls.setdefault(str(batch_id), group_calls(self._store, "batch polls", get_for_all))
         previous: BatchInfo | None = None
         started_at = time.monotonic()
-        with slot_loan.get():
+        with ExitStack() as waiting:
             while True:
                 info = await poll(batch_id)
                 await self._guard.require("read", "batch", tenant=info.tenant)
                 if info != previous:
+                    waiting.close()  # The caller is not waiting while it handles a change.
                     yield info
+                    waiting.enter_context(self._results.waiting_for(info.id))
                 if info.ended_at is not None:
                     return
                 previous = info

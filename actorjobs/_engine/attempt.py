@@ -14,9 +14,9 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from contextvars import Context, ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -37,20 +37,16 @@ _NO_LOAN = nullcontext()
 
 @dataclass(slots=True)
 class SlotLoan:
-    """A context manager that lends out a slot while its handler waits for other runs.
+    """A context manager that gives a slot to any other run, while code that should have stopped holds it.
 
-    Without it, parent runs that wait for their children could occupy every slot of a
-    queue and deadlock.
+    Without it, one hung thread could stop a whole queue.
     """
 
     lend: Callable[[int], None]
     """A callback: `lend(1)` lends the slot out and `lend(-1)` reclaims it."""
     waiters: int = 0
     is_finished: bool = False
-    """Whether the attempt has finished.
-
-    Tasks that its handler leaked may still be waiting.
-    """
+    """Whether the attempt has finished, which has ended the loan."""
 
     def __enter__(self) -> None:
         self.waiters += 1
@@ -63,11 +59,34 @@ class SlotLoan:
             self.lend(-1)
 
 
-slot_loan: ContextVar[AbstractContextManager[None]] = ContextVar("actorjobs_slot_loan", default=_NO_LOAN)
-"""The current handler's `SlotLoan`, or a no-op outside a handler.
+@dataclass(slots=True, eq=False)
+class Occupant:
+    """A claim that an actor is performing."""
 
-Use `with slot_loan.get():` to lend out the slot for the duration of a block.
-"""
+    claim: Claim
+    loan: SlotLoan
+    on_wait: Callable[[], None]
+    """A callback for any change to `awaited`."""
+    awaited: dict[str, int] = field(default_factory=dict[str, int])
+    """The number of the handler's waits for each run or batch, by ID."""
+
+    @property
+    def has_lent_slot(self) -> bool:
+        return self.loan.waiters > 0
+
+    def add_wait(self, awaited_id: str) -> None:
+        self.awaited[awaited_id] = self.awaited.get(awaited_id, 0) + 1
+        self.on_wait()
+
+    def remove_wait(self, awaited_id: str) -> None:
+        self.awaited[awaited_id] -= 1
+        if not self.awaited[awaited_id]:
+            del self.awaited[awaited_id]
+        self.on_wait()
+
+
+current_occupant: ContextVar[Occupant | None] = ContextVar("actorjobs_occupant", default=None)
+"""The occupant whose handler is running the current code. A task that it has leaked can outlive the attempt."""
 
 
 @dataclass(slots=True)
@@ -83,7 +102,7 @@ class Slot:
     """The thread for `def` handlers, if the actor has a plain hook."""
     needs_restart: bool = False
     restarts_pool: bool = False
-    loan: SlotLoan | None = None
+    occupant: Occupant | None = None
 
 
 class RunningAttempt:
@@ -113,7 +132,8 @@ class RunningAttempt:
         self.deadline_start = claim.inserted_at
         """The time from which the job's deadline counts, which the `ContextFactory` may set."""
         self.slot = slot
-        self.call = HandlerCall(claim, slot.loan or _NO_LOAN, clock)
+        self._occupant = slot.occupant  # The slot gets another before this attempt has settled.
+        self.call = HandlerCall(claim, _NO_LOAN if slot.occupant is None else slot.occupant.loan, clock)
         if span is not None and span.traceparent:
             traceparent = span.traceparent
         else:
@@ -140,7 +160,12 @@ class RunningAttempt:
 
     @property
     def has_lent_slot(self) -> bool:
-        return self.slot.loan is not None and self.slot.loan.waiters > 0
+        return self._occupant is not None and self._occupant.has_lent_slot
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the handler is waiting for another run or a batch."""
+        return self._occupant is not None and bool(self._occupant.awaited)
 
     @property
     def is_completing(self) -> bool:
@@ -189,8 +214,7 @@ class RunningAttempt:
         was called, it supplies the result unless the handler raises.
         """
         self._started_after = self._clock.monotonic() - self._claimed_at
-        if self.slot.loan is not None:
-            variables.run(slot_loan.set, self.slot.loan)
+        variables.run(current_occupant.set, self._occupant)
         if self.span is not None:
             self.span.enter(variables)
 

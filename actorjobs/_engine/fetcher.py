@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -27,7 +27,7 @@ from typing import Any
 from actorjobs._engine.extensions import ClaimStrategy
 from actorjobs._engine.poison import PoisonCandidates
 from actorjobs._engine.services import Services
-from actorjobs._model.claims import Claim, ClaimDue, ClaimRequest, ClaimResult, release_claim
+from actorjobs._model.claims import Claim, ClaimDue, ClaimRequest, ClaimResult, Fence, release_claim
 from actorjobs._tasks import Background, ErrorLog
 
 logger = logging.getLogger("actorjobs.worker")
@@ -61,7 +61,11 @@ class Load:
     def __init__(self, concurrency: int) -> None:
         self.concurrency = concurrency
         self.lent = 0
-        """The number of slots freed by handlers that are waiting for other runs."""
+        """The number of slots given up by code that should have stopped. See `SlotLoan`."""
+        self.waiting = 0
+        """The number of handlers that hold a slot while they wait for other runs."""
+        self.borrowed: dict[Fence, int] = {}
+        """The `busy` runs that belong to extra actors, each with the depth at which it started."""
         self.is_paused = False
         self.is_stopping = False
         """Whether the pool has stopped claiming runs in order to shut down."""
@@ -87,7 +91,12 @@ class Load:
 
     @property
     def is_full(self) -> bool:
-        return self.busy >= self.concurrency + self.lent
+        return self.occupied >= self.concurrency + self.lent
+
+    @property
+    def occupied(self) -> int:
+        """The number of slots in use. A waiting handler shares its slot with a borrower."""
+        return self.busy - min(len(self.borrowed), self.waiting)
 
     @property
     def in_flight(self) -> int:
@@ -114,7 +123,7 @@ class Load:
             else:
                 prefetch = 0
             excess_settlements = max(self.settling - self.concurrency, 0)
-            free = actors + prefetch - self.busy - excess_settlements
+            free = actors + prefetch - self.occupied - excess_settlements
             if free > 0 and not (self.is_paused or self.is_paused_for_candidate):
                 return free
             self.changed.clear()
@@ -139,6 +148,7 @@ class Fetcher:
 
     def __post_init__(self) -> None:
         self._may_have_orphans = False
+        self._claim_lock = asyncio.Lock()
         self._releases: list[asyncio.Future[Any]] = []
         self._check_candidates_at = math.inf
         self.is_postponed = False
@@ -163,6 +173,17 @@ class Fetcher:
         self.candidates.changed.set()
         self.task.retire()
         await self.task.wait_stopped()
+        async with self._claim_lock:  # `claim_by_id` runs in another task.
+            pass
+
+    async def claim_by_id(self, run_ids: Sequence[str], slots: int) -> ClaimResult:
+        """Claim up to `slots` of these runs, ahead of the queue's backlog. The caller must start them."""
+        request = ClaimRequest(queue=self.queue, jobs=self.jobs, limit=slots, partitioned=True, run_ids=tuple(run_ids))
+        owner = self.owner()
+        result = None
+        if owner is not None and not self.load.is_stopping:
+            result = await self._claim(owner, partial(self._send_by_id, owner, request))
+        return result or ClaimResult(claims=())
 
     def wait_for_release(self, commit: asyncio.Future[Any]) -> None:
         """Delay the next claim until a release has committed, so that no later run overtakes it."""
@@ -184,7 +205,9 @@ class Fetcher:
                 await self.task.idle(partial(notifier.wait, self.queue, NO_LEASE_RETRY_DELAY, is_drained=False))
                 continue
 
-            result = await self._claim(owner, slots)
+            include_next_due = not notifier.has_recent_poll(self.queue)
+            request = ClaimRequest(queue=self.queue, jobs=self.jobs, limit=slots, include_next_due=include_next_due)
+            result = await self._claim(owner, partial(self.strategy.claim, request, partial(self._send, owner)))
             if result is None:
                 await self.task.idle(partial(notifier.wait, self.queue, CLAIM_RETRY_DELAY, is_drained=False))
                 continue
@@ -196,22 +219,21 @@ class Fetcher:
                 wait = partial(notifier.wait, self.queue, result.next_due, is_drained=is_drained)
                 await self.task.idle(wait)
 
-    async def _claim(self, owner: str, slots: int) -> ClaimResult | None:
-        """Claim up to `slots` runs, or return `None` if the claim fails."""
-        include_next_due = not self.services.notifier.has_recent_poll(self.queue)
-        request = ClaimRequest(queue=self.queue, jobs=self.jobs, limit=slots, include_next_due=include_next_due)
-        self.load.is_claiming = True
-        try:
-            if self._may_have_orphans:
-                await self._release_orphans(owner)
-            result = await self.strategy.claim(request, partial(self._send, owner))
-        except Exception as error:  # The pool must keep trying after any error.
-            self._may_have_orphans = True
-            self._log.record(error)
-            return None
-        finally:
-            self.load.is_claiming = False
-            self.candidates.changed.set()
+    async def _claim(self, owner: str, send: Callable[[], Awaitable[ClaimResult]]) -> ClaimResult | None:
+        """Send a claim, or return `None` if it fails."""
+        async with self._claim_lock:
+            self.load.is_claiming = True
+            try:
+                if self._may_have_orphans:
+                    await self._release_orphans(owner)
+                result = await send()
+            except Exception as error:  # The pool must keep trying after any error.
+                self._may_have_orphans = True
+                self._log.record(error)
+                return None
+            finally:
+                self.load.is_claiming = False
+                self.candidates.changed.set()
         self.load.has_expensive_claims = self.strategy.is_expensive
         if self._log.last_error is not None:
             self._log.clear()
@@ -220,7 +242,7 @@ class Fetcher:
     async def _release_orphans(self, owner: str) -> None:
         """Release the runs of a claim that was committed but whose response was lost.
 
-        Only this fetcher claims from its queue, so no other claim can be in flight.
+        Only this fetcher claims from its queue, and it holds its lock, so no other claim can be in flight.
         """
         attempts = self.services.store.attempts
         claimed = dict(self.load.claimed)
@@ -232,6 +254,12 @@ class Fetcher:
         if orphans:
             await attempts.settle([release_claim(claim) for claim in orphans], skip_locked=True)
         self._may_have_orphans = False
+
+    async def _send_by_id(self, owner: str, request: ClaimRequest) -> ClaimResult:
+        result = await self.claim_due((request, owner))
+        if result.claims:
+            return result
+        return await self.candidates.claim(request, owner) or result
 
     async def _send(self, owner: str, request: ClaimRequest) -> ClaimResult:
         """Send one of the strategy's requests, or claim a poison candidate instead."""

@@ -37,6 +37,11 @@ class Mailbox:
     def has_reservations(self) -> bool:
         return bool(self._reserved)
 
+    def list_claims(self) -> list[Claim]:
+        queued = self._take_queued()
+        self._put_first(queued)
+        return [waiting.claim for waiting in (*self._reserved, *queued)]
+
     def put(self, waiting: WaitingClaim) -> None:
         self._queue.put_nowait(waiting)
 

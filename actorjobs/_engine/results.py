@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from contextlib import suppress
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
 
+from actorjobs._engine.attempt import current_occupant
 from actorjobs._engine.events import TERMINAL_EVENTS, Subscriber
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lifecycle import TERMINAL
@@ -32,6 +34,8 @@ class Results(Subscriber):
         """The runs of each upcoming poll by its time, each with the start of its latest wait."""
         self._has_new_poll = asyncio.Event()
         self._is_closed = False
+        self.waiters = 0
+        """The number of open `waiting_for` blocks, each of which polls the store."""
         self._polling = Background(name="actorjobs-results", work=self._poll)
 
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
@@ -50,6 +54,20 @@ class Results(Subscriber):
         for future in self._waiting.pop(run_id, ()):
             if not future.done():
                 future.set_result(None)
+
+    @contextmanager
+    def waiting_for(self, awaited_id: str) -> Generator[None]:
+        """Mark a block as waiting for a run or a batch, which may need the calling handler's slot."""
+        occupant = current_occupant.get()
+        self.waiters += 1
+        if occupant is not None:
+            occupant.add_wait(awaited_id)
+        try:
+            yield
+        finally:
+            self.waiters -= 1
+            if occupant is not None:
+                occupant.remove_wait(awaited_id)
 
     async def wait_until_finished(self, run_id: str, timeout: float | None, *, since: float | None = None) -> bool:
         """Wait until the run finishes, or is blocked by a dependency that has failed.

@@ -18,7 +18,7 @@ from actorjobs._engine.services import Services
 from actorjobs._model.actors import RestartReason
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.run import Observation, RunState
-from actorjobs._store.admin.wait_reasons import WaitReason
+from actorjobs._store.admin.wait_reasons import WaitReason, measure_deadlocks
 from actorjobs._store.reports import Backlog
 from actorjobs._store.retention import Periods
 from actorjobs._tasks import Background, Periodic
@@ -266,10 +266,9 @@ class BacklogMeter:
             return
         self._schedule_delay = max((await self._store.schedules.overdue()).values(), default=0.0)
         backlog = await fetch_backlog(self._store, self._broker, self._queues)
-        waiting = [name for name, queue in backlog.queues.items() if queue.ready]
         ages: Mapping[tuple[str, WaitReason], float] | None = None
         try:
-            ages = await self._store.runs.oldest_ages(waiting) if waiting else {}
+            ages = await self._measure_ages(backlog)
         finally:  # The depth is valid even if the ages are unknown.
             self._ages = ages
             self._backlog = backlog
@@ -277,6 +276,15 @@ class BacklogMeter:
             self._fresh_until = next_count_at + STALE_SECONDS
         # After a failure, a skipped count would look like a recovery.
         self._next_count_at = next_count_at
+
+    async def _measure_ages(self, backlog: Backlog) -> Mapping[tuple[str, WaitReason], float]:
+        ages: dict[tuple[str, WaitReason], float] = {}
+        waiting = [name for name, queue in backlog.queues.items() if queue.ready]
+        if waiting:
+            ages |= await self._store.runs.oldest_ages(waiting)
+        if any(queue.running for queue in backlog.queues.values()):
+            ages |= measure_deadlocks(await self._store.handler_waits.load())
+        return ages
 
     def reading(self) -> Reading:
         """Return the latest counts, unless they are stale or reported elsewhere."""

@@ -7,6 +7,8 @@ import asyncio
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._engine.handler_call import Location
+from actorjobs._engine.results import Results
+from actorjobs._support.pacing import MAX_POLL_INTERVAL
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.worker import Worker
 
@@ -25,9 +27,12 @@ The limit is higher because such a handler is probably computing.
 IO_SECONDS = 5.0
 """The replacement for `STALLED_SECONDS` in an application's tests, whose handlers do I/O."""
 
+WAITING_SECONDS = MAX_POLL_INTERVAL + STALLED_SECONDS
+"""Real seconds to wait for a handler that is waiting for other runs, which covers its next poll."""
+
 POLL_INTERVAL = 0.0005
 MAX_POLL_SECONDS = 0.001
-"""The maximum time that a single poll counts toward the two limits above.
+"""The maximum time that a single poll counts toward the limits above.
 
 On a busy machine, polls take longer but handlers are slower too, so the extra time is
 not counted against the handlers.
@@ -43,11 +48,18 @@ class IdleCheck:
     """A check for claims, attempts, and writes that are in flight."""
 
     def __init__(
-        self, worker: Worker, *, writer: GroupCommitWriter, resolver: DependencyResolver, has_harness: bool
+        self,
+        worker: Worker,
+        *,
+        writer: GroupCommitWriter,
+        resolver: DependencyResolver,
+        results: Results,
+        has_harness: bool,
     ) -> None:
         self._store = worker.services.store
         self._writer = writer
         self._resolver = resolver
+        self._results = results
         self._worker = worker
         self._loop = asyncio.get_running_loop()
         self._is_dirty = False
@@ -107,12 +119,18 @@ class IdleCheck:
             self._worker.services.notifier.wake()
         idle_iterations = 0
         stalled = 0.0
+        progress = self._measure_progress()
         while idle_iterations < IDLE_ITERATIONS:
             await asyncio.sleep(0)
+            previous = progress
+            progress = self._measure_progress()
+            if progress != previous:
+                stalled = 0.0
             if self._is_active():
                 await self._writer.drain(retries=False)
                 idle_iterations = 0
-                stalled = 0.0
+                if not self._results.waiters:  # Otherwise, this may be one of their polls, which never end.
+                    stalled = 0.0
                 await asyncio.sleep(0 if self._is_quiet() else POLL_INTERVAL)
             elif self._has_harness and self._count_settled() != self._settled_at_wake:
                 # A handler may have made runs due without a notification, as a dispatch on a plain connection does.
@@ -127,7 +145,8 @@ class IdleCheck:
             else:
                 idle_iterations += 1
                 if stalled >= IO_SECONDS:
-                    self._stalled = set(self._worker.executor.running.values())
+                    running = self._worker.executor.running.values()
+                    self._stalled = {attempt for attempt in running if not attempt.is_waiting}
         self._stop_clock_after_attempts()
 
     def _stop_clock_after_attempts(self) -> None:
@@ -139,6 +158,11 @@ class IdleCheck:
 
     def _count_settled(self) -> int:
         return sum(pool.load.settled for pool in self._worker.pools)
+
+    def _measure_progress(self) -> tuple[int, int, int]:
+        """Return counters that change when a run starts or ends, or when a handler starts or stops waiting."""
+        loads = [pool.load for pool in self._worker.pools]
+        return self._count_settled(), sum(load.busy for load in loads), sum(load.waiting for load in loads)
 
     def _is_active(self) -> bool:
         worker = self._worker
@@ -160,11 +184,12 @@ class IdleCheck:
             for attempt in self._worker.executor.running.values()
             if not (attempt.call.is_held or attempt in self._stalled)
         ]
-        if any(map(_is_computing, running)):
+        working = [attempt for attempt in running if not attempt.is_waiting]
+        if any(map(_is_computing, working)):
             return BUSY_SECONDS
-        if any(map(self._may_await_io, running)) or self._may_await_hook():
+        if any(map(self._may_await_io, working)) or self._may_await_hook():
             return IO_SECONDS
-        return STALLED_SECONDS
+        return STALLED_SECONDS if len(working) == len(running) else WAITING_SECONDS
 
     def _may_await_hook(self) -> bool:
         """Return `True` if a claimed run may be waiting for an actor's check or replacement."""

@@ -32,6 +32,7 @@ from actorjobs._worker.maintenance.lease_guard import cancel_work
 from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs._worker.maintenance.task import Maintenance
 from actorjobs._worker.subprocesses import list_subprocesses, terminate_subprocesses
+from actorjobs._worker.waits.lender import Lender
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -43,6 +44,7 @@ class Worker:
     services: Services
     executor: Executor
     pools: Sequence[Pool]
+    lender: Lender
     lease: Lease
     heartbeat: Heartbeat | VirtualHeartbeat
     maintenance: Maintenance
@@ -76,6 +78,8 @@ class Worker:
             started.push_async_callback(self._stop_pools)
             for pool in self.pools:
                 pool.start()
+            self.lender.task.start()
+            started.push_async_callback(self.lender.stop)
             self._started = started.pop_all()
 
     async def stop(self, *, grace: float, force_stop: asyncio.Event) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from actorjobs._engine.attempt import RunningAttempt, Slot, SlotLoan, slot_loan
+from actorjobs._engine.attempt import RunningAttempt, Slot, SlotLoan
 from actorjobs._engine.handler_call import CallState, Location
 from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.handler.context import Signal
@@ -52,7 +52,7 @@ async def returning(result: CallResult) -> CallResult:
     return result
 
 
-def test_concurrent_waits_lend_one_slot_until_the_attempt_has_finished() -> None:
+def test_nested_loans_lend_one_slot_until_the_attempt_has_finished() -> None:
     lent: list[int] = []
     loan = SlotLoan(lent.append)
     with loan:
@@ -64,20 +64,6 @@ def test_concurrent_waits_lend_one_slot_until_the_attempt_has_finished() -> None
     with loan:
         pass
     assert lent == [1, -1]
-
-
-def test_code_outside_a_handler_has_nothing_to_lend() -> None:
-    with slot_loan.get() as loan:
-        assert loan is None
-
-
-async def test_slot_is_lent_only_while_the_handler_waits(engine: Engine) -> None:
-    attempt = new_attempt(engine)
-    assert not attempt.has_lent_slot
-    attempt.slot.loan = SlotLoan(lambda _slots: None)
-    assert not attempt.has_lent_slot
-    with attempt.slot.loan:
-        assert attempt.has_lent_slot
 
 
 @pytest.mark.parametrize(

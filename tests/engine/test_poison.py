@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
-from actorjobs._engine.attempt import RunningAttempt, Slot, slot_loan
+from actorjobs._engine.attempt import RunningAttempt, Slot
 from actorjobs._engine.poison import record_progress
+from actorjobs._engine.results import Results
 from actorjobs._model.claims import Claim, ClaimRequest, PreviousAttempt
 from actorjobs._model.run import Outcome
 from tests.store.conformance.support import OWNER, QUEUE, row_to_claim
@@ -126,7 +127,7 @@ async def test_claims_resume_after_the_candidate_has_been_alone_for_thirty_secon
 
 async def test_claims_resume_when_the_candidate_waits_for_another_run(engine: Engine) -> None:
     async def wait_for_child(ctx: aj.JobContext[Engine]) -> None:
-        with slot_loan.get():
+        with Results(engine.services.store, engine.clock).waiting_for("child"):
             await engine.wait_for_end(ctx)
 
     engine.behaviors["candidate"] = wait_for_child

@@ -9,8 +9,7 @@ from functools import partial
 import pytest
 
 import actorjobs as aj
-from actorjobs._engine import fetcher
-from actorjobs._engine import pool as pools
+from actorjobs._engine import crew, fetcher
 from tests.conftest import MakeRuntime
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
@@ -51,8 +50,8 @@ def _scale_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make empty runs count as quick, and keep prefetched runs, on any machine."""
     monkeypatch.setattr(fetcher, "PREFETCH_THRESHOLD_SECONDS", TIMEOUT_SECONDS)
     monkeypatch.setattr(fetcher, "INITIAL_AVERAGE_SECONDS", 20 * TIMEOUT_SECONDS)
-    monkeypatch.setattr(pools, "INITIAL_AVERAGE_SECONDS", 20 * TIMEOUT_SECONDS)
-    monkeypatch.setattr(pools, "PREFETCH_SECONDS", TIMEOUT_SECONDS)
+    monkeypatch.setattr(crew, "INITIAL_AVERAGE_SECONDS", 20 * TIMEOUT_SECONDS)
+    monkeypatch.setattr(crew, "PREFETCH_SECONDS", TIMEOUT_SECONDS)
 
 
 @aj.job("prefetch:work", queue="work")
@@ -93,7 +92,7 @@ async def test_pool_claims_more_runs_than_it_has_slots(make_runtime: MakeRuntime
 async def test_prefetched_run_without_slot_is_released_to_other_workers(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pools, "PREFETCH_SECONDS", 0.2)
+    monkeypatch.setattr(crew, "PREFETCH_SECONDS", 0.2)
     async with make_runtime(work, queues={"work": SLOTS}) as runtime:
         await _warm_up(runtime)
         handles = await _dispatch_slow(runtime, SLOTS * 2)

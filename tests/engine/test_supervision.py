@@ -308,9 +308,7 @@ class TestActors:
         await engine.enqueue("a", "b")
         await pool.fetcher.stop()
         await scale(engine, pool, 5)
-        loan = engine.executor.running["b"].slot.loan
-        assert loan is not None
-        with loan:
+        with next(iter(pool.occupants)).loan:
             await engine.clock.settle()
         assert len(actors.created) == 2
 

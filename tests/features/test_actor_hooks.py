@@ -217,7 +217,7 @@ async def test_no_hook_costs_a_run_or_a_slot(
             await timeouts.expire(hook)
         if closing is None:
             if "start_failed" in cell.restarts:
-                await until(lambda: pool._is_backing_off)
+                await until(lambda: pool.regular.is_backing_off)
                 await clock.advance(1)
             await until(lambda: len(read("work")) == 3 and pool.is_idle)
             assert get_status(pool).ready == 1

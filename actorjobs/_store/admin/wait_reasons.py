@@ -11,6 +11,7 @@ from enum import StrEnum
 from sqlalchemy import Connection, case, func, select
 
 from actorjobs._jobs.limits.partition_key import PartitionKey, limit_key, limit_name, limit_value
+from actorjobs._model.wait_graph import WaitGraph
 from actorjobs._store.context import StoreContext
 from actorjobs._store.engine.workers import load_active_metadata
 from actorjobs._store.limits.overrides import compute_usage, load_overrides
@@ -32,6 +33,8 @@ class WaitReason(StrEnum):
     UNKNOWN_JOB = "unknown_job"
     LIMITED = "limited"
     QUEUED = "queued"
+    DEADLOCKED = "deadlocked"
+    """The run has started, but its handler waits for something that needs it. See `measure_deadlocks`."""
 
 
 @dataclass(frozen=True)
@@ -91,6 +94,16 @@ def measure_waits(
             limits = [exhausted[key] for key in group.limit_keys(queue) if key in exhausted]
             reason = _find_reason(queue, group, limits, workers)
         ages.setdefault((queue, reason), (now - group.due_at).total_seconds())
+    return ages
+
+
+def measure_deadlocks(graph: WaitGraph) -> dict[tuple[str, WaitReason], float]:
+    """Return the age in seconds of the oldest deadlocked attempt, by queue and reason."""
+    ages: dict[tuple[str, WaitReason], float] = {}
+    for run_id in graph.deadlocked:
+        handler = graph.handlers[run_id]
+        key = (handler.queue, WaitReason.DEADLOCKED)
+        ages[key] = max(ages.get(key, 0.0), (graph.now - handler.claimed_at).total_seconds())
     return ages
 
 

@@ -286,6 +286,22 @@ def _traverse(
             yield edge
 
 
+def _traverse_blocked(connection: Connection, ids: Iterable[str]) -> Iterator[_UpstreamEdge]:
+    """Yield the dependencies of these IDs, and transitively those of the blocked runs among them."""
+
+    def get_next_id(edge: _UpstreamEdge) -> str | None:
+        return edge.depends_on_id if edge.run_state == RunState.SCHEDULED else None
+
+    return _traverse(connection, _UpstreamEdge, _WAITING_UPSTREAM, ids, get_next_id)
+
+
+def find_pending_dependencies(connection: Connection, ids: Iterable[str]) -> Iterator[tuple[str, str]]:
+    """Yield each dependent and what it still waits for, from these IDs through all blocked runs."""
+    for edge in _traverse_blocked(connection, ids):
+        if edge.run_state != RunState.SUCCEEDED and edge.batch_state != BatchState.SUCCEEDED:
+            yield edge.dependent_id, edge.depends_on_id
+
+
 def find_failed_dependencies(connection: Connection, run_ids: Collection[str]) -> dict[str, str]:
     """Find the runs that are blocked, directly or transitively, by a failure.
 
@@ -297,11 +313,7 @@ def find_failed_dependencies(connection: Connection, run_ids: Collection[str]) -
     """
     dependents: defaultdict[str, list[str]] = defaultdict(list)
     causes: dict[str, str] = {}
-
-    def get_next_id(edge: _UpstreamEdge) -> str | None:
-        return edge.depends_on_id if edge.run_state == RunState.SCHEDULED else None
-
-    for edge in _traverse(connection, _UpstreamEdge, _WAITING_UPSTREAM, run_ids, get_next_id):
+    for edge in _traverse_blocked(connection, run_ids):
         dependents[edge.depends_on_id].append(edge.dependent_id)
         if edge.has_failed:
             causes[edge.depends_on_id] = edge.depends_on_id

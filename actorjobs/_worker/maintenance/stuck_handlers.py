@@ -13,6 +13,7 @@ from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.handler_call import Location
 from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Services
+from actorjobs._model.wait_graph import WaitGraph
 from actorjobs._worker.maintenance.task import MaintenanceTask
 
 logger = logging.getLogger("actorjobs.worker")
@@ -42,7 +43,9 @@ class StuckHandlerMonitor:
         for queue in await self._store.queues.list():
             if queue.waiting and queue.name in stuck.keys() - self._reported:
                 self._reported |= {queue.name}
-                _log_stuck(queue.name, stuck[queue.name])
+                attempts = stuck[queue.name]
+                is_waiting = any(attempt.is_waiting for attempt in attempts)
+                _log_stuck(queue.name, attempts, await self._store.handler_waits.load() if is_waiting else None)
 
     def _find_stuck(self, pool: Pool) -> list[RunningAttempt]:
         """Return the attempts, oldest first, if they have all held slots too long."""
@@ -58,15 +61,18 @@ class StuckHandlerMonitor:
         return sorted(attempts, key=lambda attempt: -attempt.seconds)
 
 
-def _log_stuck(queue: str, attempts: Sequence[RunningAttempt]) -> None:
+def _log_stuck(queue: str, attempts: Sequence[RunningAttempt], graph: WaitGraph | None) -> None:
     for attempt in attempts[:MAX_LOGGED_HANDLERS]:
+        run_id = attempt.claim.run_id
+        wait = f" {graph.describe(run_id)}" if graph is not None and run_id in graph.handlers else ""
         logger.warning(
-            "Run %s (%s) has been running for %.0f s, and queue %s has no free slots (%d in use). Stack:\n%s",
-            attempt.claim.run_id,
+            "Run %s (%s) has been running for %.0f s, and queue %s has no free slots (%d in use).%s Stack:\n%s",
+            run_id,
             attempt.claim.job,
             attempt.seconds,
             queue,
             len(attempts),
+            wait,
             _format_stack(attempt),
         )
 

@@ -6,7 +6,6 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack, suppress
 
-from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.group_commit import group_calls
 from actorjobs._engine.results import Results
 from actorjobs._model.lifecycle import TERMINAL
@@ -108,6 +107,6 @@ class StreamReader:
                 if after >= page.last_id:
                     if not empty_polls:
                         await self._results.check_can_wait()
-                        waiting.enter_context(slot_loan.get())  # The writer may need this handler's slot.
+                        waiting.enter_context(self._results.waiting_for(run.id))
                     empty_polls += 1
                     await sleep_until_poll(since, POLL_SECONDS if empty_polls < IDLE_POLLS else IDLE_POLL_SECONDS)

@@ -241,7 +241,7 @@ async def test_month_passes_in_a_few_heartbeats_and_loses_no_lease(
 
 async def test_stale_lease_starts_no_prefetched_run(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("actorjobs._engine.fetcher.INITIAL_AVERAGE_SECONDS", 0.0)
-    monkeypatch.setattr("actorjobs._engine.pool.PREFETCH_SECONDS", HOUR)
+    monkeypatch.setattr("actorjobs._engine.crew.PREFETCH_SECONDS", HOUR)
     await fleet.client.dispatch_many([work.envelope(1), work.envelope(1)])
     holder = await fleet.start(queues={"default": 1})
     holder.freeze()

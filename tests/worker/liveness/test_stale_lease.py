@@ -92,7 +92,7 @@ async def test_lease_loss_releases_prefetched_runs(make_runtime: MakeRuntime, mo
 
     # Prefetch from the first run on, and never release a run merely because it has waited.
     monkeypatch.setattr("actorjobs._engine.fetcher.INITIAL_AVERAGE_SECONDS", 0.0)
-    monkeypatch.setattr("actorjobs._engine.pool.PREFETCH_SECONDS", 3600.0)
+    monkeypatch.setattr("actorjobs._engine.crew.PREFETCH_SECONDS", 3600.0)
     clock = ManualClock()
     may_finish = asyncio.Event()
     async with make_runtime(block, note, queues={"default": 1}, clock=clock, lease=3) as runtime:
