@@ -16,7 +16,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
 
 from actorjobs._jobs.declare.signature import HAS_INJECTION, get_globals, resolve
 from actorjobs._jobs.dispatch.routing import require_step
-from actorjobs._jobs.handler.context import get_internals, running_context
+from actorjobs._jobs.handler.context import check_result_wanted, get_internals, running_context
 from actorjobs._jobs.handler.transactions import track_sessions, watch_injected
 from actorjobs._support.annotations import get_signature
 from actorjobs._tasks import capture_result, run_in_new_loop, unwrap_result
@@ -201,7 +201,7 @@ async def _call_in_scope(supply: Supply, call: Callable[..., Awaitable[Any]]) ->
             with watch_injected(values.values()):
                 result = await call(**values)
             if (ctx := running_context()) is not None:
-                ctx.check_canceled()  # A thread outlives its timeout, and must not commit afterward.
+                check_result_wanted(ctx)  # A thread outlives its cancellation, and must not commit a discarded result.
         except BaseException as error:
             errors.append(error)
             raise
