@@ -25,10 +25,15 @@ sets `ctx.cancel_reason`, which makes `ctx.check_canceled()` raise. Then:
 - If the handler ends within the grace period, a return value counts as a success, and
   `outcome.classify` turns an error into a timeout, to which the retry policy applies.
   Exceptions such as `Fail`, `Cancel`, and `Snooze` keep their usual effect.
-- Otherwise, an *exclusive* run, which has a concurrency or ordering key, is held until the
-  thread returns. Its value or error is then treated in the same way.
-- The handler of any other run is abandoned, which also counts as a timeout. The thread
-  continues, possibly alongside the retry, and its result is discarded.
+- Otherwise, the run is held until the thread returns. Its value or error is then treated
+  in the same way.
+- A thread that outlasts `get_thread_wait_seconds` is abandoned, which also counts as a
+  timeout. It continues, possibly alongside the retry, and its result is discarded. An
+  *exclusive* run, which has a concurrency or ordering key, is held without that limit.
+
+A `def` step that times out gets the same wait, from `wait_for_thread`. Its handler is not
+canceled, because other branches may be healthy, so the call stays RUNNING while
+`hold_for_step` holds the run.
 """
 
 from __future__ import annotations
@@ -36,7 +41,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from contextvars import Context
 from enum import Enum, auto
 from functools import partial
@@ -49,7 +54,7 @@ from actorjobs._model.claims import Claim
 from actorjobs._model.run import CancelReason
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._support.debugger import PauseWatch
-from actorjobs._support.threads import AttemptThreads, current_threads
+from actorjobs._support.threads import AttemptThreads, current_threads, get_thread_wait_seconds
 from actorjobs._tasks import Cancellation, start_task
 from actorjobs.errors import IgnoredCancellation
 
@@ -86,11 +91,16 @@ class ClaimPolicy(Enum):
 
     KEEP_IF_EXCLUSIVE = auto()
     """The default. Settling an exclusive run would pass its keys to another run."""
+    KEEP_FOR_THREAD = auto()
+    """A thread has timed out, and a retry would repeat the work that it is still doing.
+
+    The default is restored when the last wait of `wait_for_thread` ends.
+    """
     KEEP = auto()
     """The handler uses a thread, and a lost lease is the only reason to stop it.
 
     Releasing the run would repeat healthy work. A timeout or a request to cancel the
-    run restores the default.
+    run ends this policy.
     """
     RELEASE = auto()
     """The cancellation was forced, or the worker is shutting down. This is final."""
@@ -118,6 +128,8 @@ class HandlerCall:
         self._timers: list[Timer] = []
         self._cancellation: Cancellation | None = None
         self._hold_task: asyncio.Task[None] | None = None
+        self._thread_waits: list[ExitStack] = []
+        self._held_steps: list[str] = []
 
     @property
     def state(self) -> CallState:
@@ -145,17 +157,19 @@ class HandlerCall:
         """Whether settling now could start work that must not overlap the handler's code."""
         if self._policy is ClaimPolicy.KEEP_IF_EXCLUSIVE:
             return self.threads.is_exclusive and self.is_executing
+        if self._policy is ClaimPolicy.KEEP_FOR_THREAD:
+            return self.is_executing
         return self._policy is ClaimPolicy.KEEP
 
     @property
     def is_held(self) -> bool:
         """Whether the run would have been settled by now, if its code had stopped."""
-        return self.state is CallState.HELD and self.is_executing
+        return (self.state is CallState.HELD or bool(self._held_steps)) and self.is_executing
 
     @property
     def is_hung(self) -> bool:
         """Whether the call is held after a timeout or cancellation, not merely an outage."""
-        return self.is_held and self._policy is not ClaimPolicy.KEEP
+        return self.is_held and (self._policy is not ClaimPolicy.KEEP or bool(self._held_steps))
 
     @property
     def blocks_takeover(self) -> bool:
@@ -184,6 +198,7 @@ class HandlerCall:
                 timer.cancel()
             if self._hold_task is not None:
                 self._hold_task.cancel()
+            self._end_thread_waits()
 
     async def wait_done(self) -> None:
         """Wait until the call is FINISHED or ABANDONED."""
@@ -191,7 +206,7 @@ class HandlerCall:
 
     def start_timeout(self) -> None:
         if self.timeout is not None:
-            time_out = partial(self.cancel, CancelReason.TIMEOUT)
+            time_out = partial(self.time_out, self.timeout)
             self.start_timer(self.timeout, partial(self.debugger.call_unless_paused, time_out))
 
     def start_timer(self, seconds: float, callback: Callable[[], object]) -> None:
@@ -199,15 +214,74 @@ class HandlerCall:
         if not self._result.done():
             self._timers.append(self._clock.call_later(seconds, callback))
 
+    def time_out(self, timeout: float) -> None:
+        """Cancel the handler because it has exceeded `timeout`, and wait for its thread."""
+        is_wanted = self._state is CallState.RUNNING or self._policy is ClaimPolicy.KEEP
+        if is_wanted and self.threads.calls:
+            self._wait_for_handler(timeout)
+        elif is_wanted and self.location is Location.THREAD:  # Slow middleware can still start the thread.
+            self.start_timer(CANCEL_GRACE_SECONDS, partial(self._wait_for_handler, timeout))
+        self.cancel(CancelReason.TIMEOUT)
+
+    def _wait_for_handler(self, timeout: float) -> None:
+        if self.threads.calls:
+            self.wait_for_thread(timeout, self._end_thread_waits)
+            get_internals(self._ctx).wants_late_result = self._ctx.cancel_reason is not CancelReason.LOST
+
+    def wait_for_thread(self, timeout: float, give_up: Callable[[], object]) -> ExitStack:
+        """Keep the claim for a thread that has just exceeded `timeout`.
+
+        `give_up` is called if the thread hangs, unless the run is exclusive.
+
+        Returns:
+            The wait, which ends when it is closed, or else with the call.
+        """
+        wait = ExitStack()
+        self._thread_waits.append(wait)
+        wait.callback(self._on_thread_wait_ended, wait)
+        if self._policy is ClaimPolicy.KEEP_IF_EXCLUSIVE:
+            self._policy = ClaimPolicy.KEEP_FOR_THREAD
+        if not (self.threads.is_exclusive or self.is_done):
+            timer = self._clock.call_later(get_thread_wait_seconds(timeout), give_up)
+            wait.callback(timer.cancel)
+        return wait
+
+    def hold_for_step(self, name: str, wait: ExitStack) -> None:
+        """Lend out the slot, and report the run as held, until the wait for a step ends."""
+        logger.warning(
+            "Step %r of run %s (%s) is still executing after its timeout. The run is held, and its slot is freed.",
+            name,
+            self._claim.run_id,
+            self._claim.job,
+        )
+        self._held_steps.append(name)
+        wait.callback(self._held_steps.remove, name)
+        wait.enter_context(self._slot_loan)
+
+    def _end_thread_waits(self) -> None:
+        while self._thread_waits:
+            get_internals(self._ctx).wants_late_result = False
+            self._thread_waits[0].close()
+
+    def _on_thread_wait_ended(self, wait: ExitStack) -> None:
+        self._thread_waits.remove(wait)
+        if self._policy is ClaimPolicy.KEEP_FOR_THREAD and not self._thread_waits:
+            self._policy = ClaimPolicy.KEEP_IF_EXCLUSIVE
+            self._advance()
+
     def cancel(self, reason: CancelReason) -> None:
         """Cancel the handler. If it is already canceled, keep the first reason."""
         if self.task is None or self.is_done:
             return
+        if reason is not CancelReason.TIMEOUT:
+            get_internals(self._ctx).wants_late_result = False
         if self._state is CallState.RUNNING and not self.task.done():
             self._start_canceling(self.task, reason)
         elif reason in (CancelReason.TIMEOUT, CancelReason.CANCELED):
             if self._policy is ClaimPolicy.KEEP:
-                self._policy = ClaimPolicy.KEEP_IF_EXCLUSIVE
+                self._policy = ClaimPolicy.KEEP_FOR_THREAD if self._thread_waits else ClaimPolicy.KEEP_IF_EXCLUSIVE
+            if reason is CancelReason.CANCELED:  # No retry follows.
+                self._end_thread_waits()
             self._advance()
 
     def _start_canceling(self, task: asyncio.Task[CallResult], reason: CancelReason) -> None:
@@ -264,7 +338,8 @@ class HandlerCall:
         # The task of a `def` handler has not been canceled, so slow middleware could still start the thread.
         # Cancel it now, unless the run stays claimed for a result that the task has yet to deliver.
         is_outside_thread = self.location is Location.THREAD and not self.threads.calls
-        awaits_result = keeps_claim and (self._policy is ClaimPolicy.KEEP or self._state is CallState.HELD)
+        keeps_for_result = self._policy in (ClaimPolicy.KEEP, ClaimPolicy.KEEP_FOR_THREAD)
+        awaits_result = keeps_claim and (keeps_for_result or self._state is CallState.HELD)
         if is_outside_thread and not awaits_result:
             task.cancel()
 
@@ -287,9 +362,10 @@ class HandlerCall:
 
     async def _wait_until_stopped(self, task: asyncio.Task[CallResult]) -> None:
         logger.warning(
-            "Run %s (%s) is still executing after its cancellation. It keeps its claim until its code has stopped.",
+            "Run %s (%s) is still executing after its cancellation (%s). The run is held, and its slot is freed.",
             self._claim.run_id,
             self._claim.job,
+            self._ctx.cancel_reason,
         )
         with self._slot_loan:
             await asyncio.wait({task})
@@ -300,7 +376,7 @@ class HandlerCall:
         self._state = CallState.ABANDONED
         reason = self._ctx.cancel_reason
         logger.error(
-            "Run %s (%s) ignored its cancellation (%s). Abandoning the handler to free its slot.",
+            "Run %s (%s) ignored its cancellation (%s). Abandoning the handler, which keeps running.",
             self._claim.run_id,
             self._claim.job,
             reason,

@@ -18,6 +18,13 @@ from actorjobs._support.greenlets import resolve_future
 
 T = TypeVar("T")
 
+MIN_THREAD_WAIT_SECONDS = 300.0
+
+
+def get_thread_wait_seconds(timeout: float) -> float:
+    """Return how long a thread may outlast its timeout before it counts as hung."""
+    return max(timeout, MIN_THREAD_WAIT_SECONDS)
+
 
 class AttemptThreads:
     """The unfinished thread calls of one attempt."""

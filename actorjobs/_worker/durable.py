@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary
 
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.group_commit import LOCKED_SECONDS, Commit, GroupCommit, GroupCommitWriter, RetryItem
+from actorjobs._engine.handler_call import CANCEL_GRACE_SECONDS
 from actorjobs._engine.poison import record_progress
 from actorjobs._engine.services import Services
 from actorjobs._jobs.durable.backend import Expiry
@@ -109,6 +110,8 @@ class StoredJournal:
         self._initial: dict[str, Entry] | None = None
         """The entries that a run with lost attempts had when this attempt began."""
         self._expiring: dict[str, asyncio.Task[None]] = {}
+        self._late_tries: dict[str, Callable[[], Expiry]] = {}
+        """The tries that have timed out in a thread and have no outcome yet, by step name."""
 
     def start(self) -> None:
         self._active_at = self._services.clock.monotonic()
@@ -124,7 +127,7 @@ class StoredJournal:
             if remaining > 0:
                 self._attempt.call.start_timer(max(remaining, 0.01), self._check_idle)
             else:
-                self._attempt.cancel(CancelReason.TIMEOUT)
+                self._attempt.call.time_out(timeout)
 
     def _mark_active(self, change: int) -> None:
         self._busy += change
@@ -154,6 +157,7 @@ class StoredJournal:
         if entry.name in self._expiring:  # The try's timeout is being recorded, so its own outcome is void.
             await asyncio.wait({self._expiring[entry.name]})
             return False
+        self._late_tries.pop(entry.name, None)
         if entry.checkpoint is not None:
             self._checkpoints[entry.name] = entry.checkpoint
         is_saved = await self._track(self._writer.saves.put((self._fence, entry)))
@@ -220,13 +224,47 @@ class StoredJournal:
             self._expiring[entry.name] = start_task(self._expire(entry, result))
 
     async def _expire(self, entry: Entry, result: AttemptResult) -> None:
+        await self._record_timeout(entry)
+        slot = self._attempt.slot
+        slot.needs_restart |= slot.actor is not None  # The step may still be using the actor.
+        self.journal.gate.end(result, CancelReason.TIMEOUT)
+
+    async def _record_timeout(self, entry: Entry) -> None:
+        self._late_tries.pop(entry.name, None)
         # A child process builds the entry before the try starts, and so before its checkpoints.
         entry = entry._replace(checkpoint=self._checkpoints.get(entry.name, entry.checkpoint))
         with suppress(ActorJobsError):  # The try is then repeated without being counted.
             await self._writer.saves.put((self._fence, entry))
-        slot = self._attempt.slot
-        slot.needs_restart |= slot.actor is not None  # The step may still be using the actor.
-        self.journal.gate.end(result, CancelReason.TIMEOUT)
+
+    def wait_for_thread(
+        self, name: str, timeout: float, expire: Callable[[], Expiry], give_up: Callable[[], object]
+    ) -> Callable[[], object]:
+        call = self._attempt.call
+        if call.is_done:
+            return lambda: None
+        self._late_tries[name] = expire
+        if self._record_late_tries not in self._attempt.before_settlement:
+            self._attempt.before_settlement.append(self._record_late_tries)
+        wait = call.wait_for_thread(timeout, give_up)
+
+        def hold() -> None:
+            call.hold_for_step(name, wait)
+            self.journal.notify(Signal.DRAIN)  # Another run may take the slot, so further steps need a new attempt.
+
+        wait.callback(self.call_later(CANCEL_GRACE_SECONDS, hold).cancel)
+        self._mark_active(1)
+        wait.callback(self._mark_active, -1)
+        return wait.close
+
+    async def _record_late_tries(self, result: AttemptResult) -> AttemptResult:
+        """Count the timeouts that the attempt's end has cut short.
+
+        Otherwise, a step that always hangs would never run out of tries on burst workers.
+        The store rejects the entry if `record_step_in` has completed the step.
+        """
+        for expire in list(self._late_tries.values()):
+            await self._record_timeout(expire().entry)
+        return result
 
     def replace_actor(self, *, force: bool) -> None:
         slot = self._attempt.slot

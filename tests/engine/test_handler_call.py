@@ -13,11 +13,11 @@ import pytest
 from actorjobs._engine.attempt import SlotLoan
 from actorjobs._engine.handler_call import CallState, HandlerCall, Location
 from actorjobs._engine.outcome import CallResult
-from actorjobs._jobs.handler.context import Signal
+from actorjobs._jobs.handler.context import Signal, check_result_wanted
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, Outcome
 from actorjobs._support.threads import current_threads
-from actorjobs.errors import IgnoredCancellation
+from actorjobs.errors import AttemptCanceled, IgnoredCancellation
 from tests.store.conformance.support import row_to_claim
 from tests.support.engine import RecordingSupervisor, SettlingClock, new_context
 
@@ -44,11 +44,14 @@ class Handler:
         self.call.location = location
         self.call.threads.is_exclusive = exclusive
         if thread:
-            thread_call: Any = self
-            self.call.threads.calls.add(thread_call)
+            self.start_thread()
         self.actor = asyncio.create_task(self.call.run(self._work(), self.ctx, Context()))
         await self.clock.settle()
         return self.call
+
+    def start_thread(self) -> None:
+        thread_call: Any = self
+        self.call.threads.calls.add(thread_call)
 
     async def cancel(self, reason: CancelReason, *, wait: float = 0.0) -> None:
         self.call.cancel(reason)
@@ -234,6 +237,72 @@ async def test_timeout_after_a_lost_lease_neither_shortens_the_grace_period_nor_
     assert call.state is CallState.CANCELING
     await handler.clock.advance(GRACE)
     assert call.is_hung
+
+
+@pytest.mark.parametrize(("timeout", "wait"), [(10, 300), (400, 400)])
+async def test_timed_out_thread_is_held_until_it_counts_as_hung(handler: Handler, timeout: int, wait: int) -> None:
+    handler.call.timeout = timeout
+    call = await handler.start(Location.THREAD, thread=True)
+    await handler.clock.advance(timeout + wait - 0.25)
+    assert (call.state, call.is_hung, handler.loan.waiters) == (CallState.HELD, True, 1)
+    await handler.clock.advance(0.5)
+    assert (call.state, handler.loan.waiters) == (CallState.ABANDONED, 0)
+
+
+async def test_value_of_a_timed_out_thread_can_pass_through_slow_middleware(handler: Handler) -> None:
+    handler.call.timeout = 10
+    await handler.start(Location.THREAD, thread=True)
+    await handler.clock.advance(11)
+    await handler.finish_thread()
+    await handler.clock.advance(GRACE)
+    await handler.finish_task()
+    assert (handler.actor.result(), handler.cancellations) == (SUCCESS, 0)
+
+
+@pytest.mark.parametrize(("starts", "state"), [(True, CallState.HELD), (False, CallState.ABANDONED)])
+async def test_thread_that_starts_after_the_timeout_is_held(handler: Handler, starts: bool, state: CallState) -> None:
+    handler.call.timeout = 10
+    call = await handler.start(Location.THREAD)
+    await handler.clock.advance(11)
+    if starts:
+        handler.start_thread()
+    await handler.clock.advance(GRACE)
+    assert call.state is state
+
+
+@pytest.mark.parametrize("canceled_at", [8, 12, 100])
+async def test_canceled_run_is_not_held_for_its_timed_out_thread(handler: Handler, canceled_at: int) -> None:
+    handler.call.timeout = 10
+    call = await handler.start(Location.THREAD, thread=True)
+    await handler.clock.advance(canceled_at)
+    await handler.cancel(CancelReason.CANCELED, wait=GRACE)
+    assert call.state is CallState.ABANDONED
+
+
+@pytest.mark.parametrize("reason", [CancelReason.LOST, CancelReason.SHUTDOWN, CancelReason.CANCELED])
+async def test_late_result_is_wanted_only_while_the_timeout_is_the_only_reason_to_stop(
+    handler: Handler, reason: CancelReason
+) -> None:
+    handler.call.timeout = 10
+    await handler.start(Location.THREAD, thread=True)
+    await handler.clock.advance(100)
+    check_result_wanted(handler.ctx)
+    await handler.cancel(reason)
+    with pytest.raises(AttemptCanceled):
+        check_result_wanted(handler.ctx)
+
+
+async def test_claim_is_kept_until_the_wait_for_the_last_step_ends(handler: Handler) -> None:
+    call = await handler.start(Location.LOOP, thread=True)
+    waits = [call.wait_for_thread(10, lambda: None) for _ in range(2)]
+    call.hold_for_step("a", waits[0])
+    assert (call.state, call.is_hung, handler.loan.waiters) == (CallState.RUNNING, True, 1)
+    waits[0].close()
+    assert (call.is_held, handler.loan.waiters) == (False, 0)
+    await handler.cancel(CancelReason.TIMEOUT, wait=GRACE)
+    assert call.state is CallState.HELD
+    waits[1].close()
+    assert call.state is CallState.ABANDONED
 
 
 async def test_releasing_the_claim_abandons_a_held_call_and_reclaims_its_slot(handler: Handler) -> None:

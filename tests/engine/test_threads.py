@@ -21,6 +21,7 @@ from tests.support.waiting import TIMEOUT_SECONDS, until
 KINDS = ["function", "class", "chunk", "step", "step in def handler"]
 TIMEOUT = 30
 PAST_TIMEOUT = 45
+PAST_WAIT = TIMEOUT + 310
 
 
 class Item(BaseModel):
@@ -122,12 +123,12 @@ async def test_a_timed_out_thread_keeps_its_key_but_not_its_slot(
     async with open_runtime(job) as runtime:
         first = await work.start(job)
         second = await job.dispatch(Item())
-        await clock.advance(PAST_TIMEOUT)
+        await clock.advance(PAST_WAIT)
         await assert_held(runtime, first.id)
         work.finish.set()
         await first.result()
         await second.result()
-    assert work.events == ["start", "end"] * (3 if "step" in kind else 2)
+    assert work.events == ["start", "end"] * 2
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -147,14 +148,16 @@ async def test_the_result_of_a_thread_is_recorded_after_a_lost_lease(
 
 @pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", KINDS)
-async def test_without_keys_a_timeout_retries_even_after_a_lost_lease(
+async def test_without_keys_a_hung_thread_is_retried_even_after_a_lost_lease(
     open_runtime: MakeRuntime, clock: aj.VirtualClock, work: Work, kind: str
 ) -> None:
     job = declare(kind, work, limits=aj.Rate(100, per=1), timeout=TIMEOUT)
     async with open_runtime(job) as runtime:
         run = await work.start(job)
         lose_lease(runtime)
-        await clock.advance(TIMEOUT + 1)
+        await clock.advance(PAST_TIMEOUT)
+        await assert_held(runtime, run.id)
+        await clock.advance(PAST_WAIT - PAST_TIMEOUT)
         await run.result()
         assert work.events == ["start", "start", "end"]
         work.finish.set()
@@ -163,10 +166,14 @@ async def test_without_keys_a_timeout_retries_even_after_a_lost_lease(
 async def test_a_handler_does_not_compensate_beside_its_timed_out_step(
     open_runtime: MakeRuntime, clock: aj.VirtualClock, work: Work
 ) -> None:
-    @aj.job("test:work", limits=aj.Concurrency(1))
+    def fail() -> None:
+        work.call()
+        raise ConnectionError
+
+    @aj.job("test:work")
     async def job(item: Item, ctx: aj.DurableContext) -> None:
         try:
-            await ctx.options(timeout=TIMEOUT, retry=aj.Retry(1)).step("work", work.call)
+            await ctx.options(timeout=TIMEOUT, retry=aj.Retry(1)).step("work", fail)
         except aj.StepFailed:
             await ctx.compensate("undo", work.call)
 

@@ -49,13 +49,13 @@ runtime = aj.Runtime(jobs=[stuck], context=context, grace=0)
 """
 
 HUNG_APP = """
-import threading
+import os, threading
 import actorjobs as aj
 from actorjobs._worker import exit_settlements
 
 exit_settlements.WRITE_TIMEOUT = 100
 
-@aj.job("test:stuck", limits=aj.Concurrency(1))
+@aj.job("test:stuck", limits=aj.Concurrency(1) if os.environ["LIMITED"] else ())
 def stuck() -> None:
     threading.Event().wait()
 
@@ -104,14 +104,15 @@ async def test_the_run_stays_claimed_during_cleanup(every_url: str, tmp_path: Pa
 
 
 @pytest.mark.slow
-async def test_burst_worker_exits_despite_a_hung_thread(sqlite_url: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("limited", ["", "limited"])
+async def test_burst_worker_exits_despite_a_hung_thread(sqlite_url: str, tmp_path: Path, limited: str) -> None:
     (tmp_path / "shop.py").write_text(HUNG_APP, encoding="utf-8")
     async with aj.Runtime(store=sqlite_url, jobs=[stuck]).client():
         run = await stuck.options(timeout=0.1, retry=aj.Retry(1)).dispatch()
         worker = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "actorjobs", "worker", "shop:runtime", "--burst"),
             cwd=tmp_path,
-            env={**os.environ, "ACTORJOBS_STORE_URL": sqlite_url},
+            env={**os.environ, "ACTORJOBS_STORE_URL": sqlite_url, "LIMITED": limited},
             stderr=asyncio.subprocess.PIPE,
         )
         _, log = await worker.communicate()

@@ -418,7 +418,8 @@ async def test_def_handler_decides_its_outcome_after_a_timeout(sqlite_url: str) 
 
 
 @pytest.mark.parametrize("job", [slow_step, slow_run, long_sleep], ids=lambda job: job.name)
-async def test_exceeding_a_durable_time_limit_is_refused(job: Any) -> None:
+async def test_exceeding_a_durable_time_limit_is_refused(job: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("actorjobs._jobs.durable.steps.CLEANUP_SECONDS", 0)
     calls.clear()
     with InlineDispatcher(on_error=lambda error, job: None), pytest.raises(aj.InvalidOption, match="job_harness"):
         await job.dispatch()

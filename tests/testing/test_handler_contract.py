@@ -20,6 +20,7 @@ from opentelemetry.sdk.trace import TracerProvider
 import actorjobs as aj
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._model.retry import to_timeout
+from actorjobs._support.threads import MIN_THREAD_WAIT_SECONDS
 from actorjobs.testing import InlineDispatcher
 from tests.integrations.django.test_django import manage
 from tests.support import ROOT
@@ -147,6 +148,8 @@ async def test_retry_filters(subject: Subject, action: str, error: str, calls: i
 async def test_timeout_is_a_timeout_error(subject: Subject, action: str) -> None:
     handle = await subject.start(action, timeout=TIMEOUT)
     await subject.clock.advance(PAST_CLEANUP)
+    if action == "linger":
+        await subject.clock.advance(MIN_THREAD_WAIT_SECONDS)
     assert (await subject.wait_for_error(handle), subject.work.calls) == ("AttemptTimedOut", 1)
 
 
@@ -205,6 +208,7 @@ async def test_inline_timeout_is_a_timeout_error(
     kind: str, action: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("actorjobs._runtime.inline.perform.CANCEL_GRACE_SECONDS", 0.03)
+    monkeypatch.setattr("actorjobs._support.threads.MIN_THREAD_WAIT_SECONDS", 0.03)
     earlier_tasks = asyncio.all_tasks()
     errors: list[type] = []
     with InlineDispatcher(jobs=[KINDS[kind]], on_error=lambda error, job: errors.append(type(error))):

@@ -39,10 +39,10 @@ async def test_timeout_of_the_job_starts_over_after_each_step(clock: VirtualCloc
     await clock.advance(50)
     unwatch()
     await clock.advance(10 + 2 * STAY_SECONDS - 0.1)
-    assert not worker.attempt.cancel.called
+    assert not worker.attempt.call.time_out.called
     assert not backend.journal.gate.end.called
     await clock.advance(0.2)
-    worker.attempt.cancel.assert_called_once_with(CancelReason.TIMEOUT)
+    worker.attempt.call.time_out.assert_called_once_with(10)
 
 
 async def test_expired_try_keeps_its_checkpoint_and_cannot_record_an_outcome(clock: VirtualClock) -> None:
@@ -88,6 +88,7 @@ async def test_nothing_times_out_in_a_debugger_or_after_the_gate_has_closed(cloc
     backend.watch(1, expire := Mock())
     await clock.advance(1)
     assert not worker.attempt.cancel.called
+    assert not worker.attempt.call.time_out.called
     assert not expire.called
 
 

@@ -14,6 +14,7 @@ from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason
 from actorjobs._model.transaction import Transaction
 from actorjobs._support.clock import Timer
+from actorjobs._support.threads import get_thread_wait_seconds
 
 
 class Expiry(NamedTuple):
@@ -75,6 +76,19 @@ class JournalBackend(Protocol):
         `expire` can be called in advance, so it must have no side effects.
         """
         ...
+
+    def wait_for_thread(
+        self, name: str, timeout: float, expire: Callable[[], Expiry], give_up: Callable[[], object]
+    ) -> Callable[[], object]:
+        """Wait for the thread of a step that has just timed out.
+
+        `give_up` is called if the thread hangs. The entry of `expire` is recorded if the
+        attempt ends before the try has recorded an outcome.
+
+        Returns:
+            A function that ends the wait.
+        """
+        return self.call_later(get_thread_wait_seconds(timeout), give_up).cancel
 
     def replace_actor(self, *, force: bool) -> None:
         """Replace the attempt's actor afterward. Without `force`, its `restart_on_cancel` decides."""

@@ -155,7 +155,7 @@ async def test_timeout_of_a_sync_handler_applies_to_each_step(sqlite_url: str) -
 
 
 @pytest.mark.parametrize("kind", ["def", "async def"])
-async def test_thread_that_outlives_its_timeout_records_and_starts_nothing(
+async def test_hung_thread_records_and_starts_nothing(
     sqlite_url: str, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     may_return = threading.Event()
@@ -193,7 +193,7 @@ async def test_thread_that_outlives_its_timeout_records_and_starts_nothing(
         await until(lambda: stale)
         with monkeypatch.context() as patch:
             patch.setattr("actorjobs._worker.idle.BUSY_SECONDS", 0)  # The thread is blocked, not computing.
-            await harness.advance(30)
+            await harness.advance(330)
         await harness.advance(60)
         may_return.set()
         await until(lambda: 1 in exited and "late charge" in done)
