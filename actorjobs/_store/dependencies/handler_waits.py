@@ -160,7 +160,8 @@ def _fetch_recorded(connection: Connection) -> list[HandlerWait]:
 def _fetch_runs(context: StoreContext, connection: Connection, ids: Collection[str]) -> dict[str, _Run]:
     """Return the runs of this namespace that have these IDs, unless their due times are corrupt."""
     rows = [row for page in batched(sorted(ids), MAX_LIST_SIZE) for row in connection.execute(_RUNS, {"ids": page})]
-    return {run.id: run for run in map(_Run._make, rows) if run.namespace == context.namespace and run.available_at}
+    found = (_Run._make(row) for row in rows if row.available_at is not None)
+    return {run.id: run for run in found if run.namespace == context.namespace}
 
 
 class _GraphReader:
