@@ -3,14 +3,15 @@
 Each slot of a pool is a `PoolActor`, which takes one instance after another through these
 steps:
 
-1. **Start.** Create the instance, and call `on_start` for at most `start_timeout`. After
-   a failure, back off and try a new instance. The first instance of a slot waits until
+1. **Start.** Create the instance, and call `on_start` for at most `start_timeout`. If any
+   instance in the pool has failed a check, the start also includes a check. After a
+   failure, back off and try a new instance. The first instance of a slot waits until
    every earlier instance with its index has stopped.
 2. **Take a claim** from the mailbox. If the instance crashes first, go to step 5. A crash
    right after the start counts as a failed start.
-3. **Check.** Call an overridden `is_alive`, except before the first run of an instance
-   that has just started. If the check fails, return the claim to the mailbox, where it
-   waits for another instance, and go to step 5.
+3. **Check.** Call an overridden `is_alive`, unless the start has just done so. If the
+   check fails, return the claim to the mailbox, where it waits for another instance, and
+   go to step 5.
 4. **Perform** the run, and repeat from step 2 unless there is a `RestartReason`.
 5. **Stop.** Call `on_stop` for at most `STOP_TIMEOUT`, if `on_start` has returned. Then
    release the instance's thread or process, and repeat from step 1.
@@ -57,10 +58,7 @@ T = TypeVar("T")
 MAX_REASON_LENGTH = 500
 
 FRESH_SECONDS = 1.0
-"""The age below which an instance performs its first run without a call to `is_alive`.
-
-An actor whose check always fails thus still performs runs.
-"""
+"""The age below which a crash counts as a failed start, and the start's check is still valid."""
 
 IS_ALIVE_TIMEOUT = 5.0
 """The timeout for `Actor.is_alive`, in seconds."""
@@ -84,6 +82,7 @@ do not reduce the load on the server.
 
 RESTART_LOOP = "Handlers keep raising RestartActor, so each restart is delayed."
 EARLY_CRASH = Failure("The actor crashed right after on_start() returned.")
+NOT_ALIVE = Failure("is_alive() returned a false value right after on_start() returned.")
 
 
 class Restarts:
@@ -94,6 +93,13 @@ class Restarts:
         """The name of the actor class."""
         self.counts = Counter[str]()
         self.last_error: str | None = None
+        self.has_started = False
+        """Whether any instance has ever become ready."""
+        self.has_failed_check = False
+        """Whether any instance has ever failed a check, after which every start includes one.
+
+        `on_start` can succeed during an outage, for example if its client connects lazily.
+        """
         self.start_error = ErrorLog(
             logger,
             failed=f"Queue {queue}: an actor failed to start",
@@ -134,7 +140,7 @@ class Phase(Enum):
     """The state of a slot's current instance."""
 
     STARTING = auto()
-    """The slot is waiting for its predecessors or for `on_start`."""
+    """The slot is waiting for its predecessors, for `on_start`, or for the check that follows it."""
     BACKING_OFF = auto()
     READY = auto()
     """The instance is waiting for a run or performing one."""
@@ -206,6 +212,7 @@ class PoolActor:
     @contextmanager
     def _count_as_ready(self) -> Generator[None]:
         self.phase = Phase.READY
+        self.restarts.has_started = True
         self.load.ready += 1
         self.load.changed.set()
         try:
@@ -224,9 +231,12 @@ class PoolActor:
         has_started = False
         try:
             has_started = await self.task.idle(partial(self._start, instance))
-            if has_started:
-                with self._count_as_ready():
-                    await self._serve(instance)
+            needs_check = self.restarts.has_failed_check and instance.has_check
+            if not has_started or (needs_check and not await self.task.idle(partial(self._check_start, instance))):
+                return
+            self.restarts.start_error.clear()
+            with self._count_as_ready():
+                await self._serve(instance, is_checked=needs_check)
         finally:
             await self._stop(instance, has_started=has_started)
 
@@ -253,9 +263,14 @@ class PoolActor:
         failure = await self._wait(instance.start(), "on_start", instance.actor.start_timeout, advice)
         if failure is not None:
             self._record_failed_start(failure)
-            return False
-        self.restarts.start_error.clear()
-        return True
+        return failure is None
+
+    async def _check_start(self, instance: Instance) -> bool:
+        """Return whether a new instance is alive, and otherwise record a failed start."""
+        result = await self._wait(instance.check(), "is_alive", IS_ALIVE_TIMEOUT)
+        if result is not True:
+            self._record_failed_start(result or NOT_ALIVE)
+        return result is True
 
     def _record_failed_start(self, failure: Failure) -> None:
         self.failed_starts += 1
@@ -263,7 +278,7 @@ class PoolActor:
         self.restarts.record_error(failure.summary)
         self.restarts.start_error.record(failure.summary, failure.stack)
 
-    async def _serve(self, instance: Instance) -> None:
+    async def _serve(self, instance: Instance, *, is_checked: bool) -> None:
         """Perform runs until the instance must be replaced."""
         slot = Slot(self.name, instance.actor, is_isolated=self.isolated, thread=instance.thread)
         started_at = self.clock.monotonic()
@@ -273,12 +288,13 @@ class PoolActor:
             self._record_failed_start(EARLY_CRASH)
             return
         self.failed_starts = 0
+        is_checked = is_checked and is_fresh
         while waiting is not None:
-            reason = await self._check_and_perform(instance, waiting, slot, is_fresh=is_fresh)
+            reason = await self._check_and_perform(instance, waiting, slot, is_checked=is_checked)
             if reason is not None:
                 self._restart_reason = reason
                 return
-            is_fresh = False
+            is_checked = False
             waiting = await self._take_claim(instance, is_first=False)
         self._restart_reason = RestartReason.CRASHED
 
@@ -303,11 +319,11 @@ class PoolActor:
         return waiting
 
     async def _check_and_perform(
-        self, instance: Instance, waiting: WaitingClaim, slot: Slot, *, is_fresh: bool
+        self, instance: Instance, waiting: WaitingClaim, slot: Slot, *, is_checked: bool
     ) -> RestartReason | None:
         """Perform or requeue a run, and return any reason to replace the instance."""
         try:
-            reason = None if is_fresh else await self._check(instance)
+            reason = None if is_checked else await self._check(instance)
         except asyncio.CancelledError:
             self.requeue(waiting)
             raise
@@ -320,6 +336,7 @@ class PoolActor:
     async def _check(self, instance: Instance) -> RestartReason | None:
         """Return the reason that the instance cannot perform a run, if there is one."""
         if instance.restart_reason is None and instance.has_check and not await self._is_alive(instance):
+            self.restarts.has_failed_check = True
             return RestartReason.NOT_ALIVE
         return instance.restart_reason
 

@@ -11,7 +11,7 @@ class RestartReason(StrEnum):
     """The reason that an instance of an actor is replaced."""
 
     START_FAILED = "start_failed"
-    """The constructor or `on_start` raised an error, or `on_start` timed out."""
+    """The constructor or `on_start` failed or timed out, or `is_alive` failed as part of the start."""
     NOT_ALIVE = "not_alive"
     """`is_alive` returned a false value, raised an error, or timed out."""
     REQUESTED = "requested"

@@ -38,9 +38,11 @@ class Actors:
         self.events: list[str] = []
         self.start_errors: list[BaseException] = []
         self.stop_error: BaseException | None = None
-        self.liveness: bool | BaseException = True
+        self.is_server_up = True
         self.dead: set[int] = set()
-        """The numbers of the actors whose checks fail regardless of `liveness`."""
+        """The numbers of the actors whose checks fail even if the server is up."""
+        self.check_error: BaseException | None = None
+        """The error that a failed check raises instead of returning `False`."""
         self.hanging: dict[str, asyncio.Event] = {}
         """An event to wait for, by the name of a hook."""
 
@@ -71,9 +73,10 @@ class RecordingActor(aj.Actor):
 
     async def is_alive(self) -> bool:
         await self.actors.record("check", self.number)
-        if isinstance(self.actors.liveness, BaseException):
-            raise self.actors.liveness
-        return self.actors.liveness and self.number not in self.actors.dead
+        is_alive = self.actors.is_server_up and self.number not in self.actors.dead
+        if not is_alive and self.actors.check_error is not None:
+            raise self.actors.check_error
+        return is_alive
 
     async def on_stop(self) -> None:
         await self.actors.record("stop", self.number)
@@ -162,6 +165,16 @@ class TestActors:
         await engine.end("a", aj.RestartActor())
         assert (pool.load.ready, pool.is_failing) == (0, False)
 
+    async def test_pool_has_started_from_its_first_working_instance_on(self, engine: Engine, actors: Actors) -> None:
+        actors.start_errors = [OSError()]
+        pool = await engine.start_pool(make_actor=actors)
+        assert not pool.has_started
+        await engine.clock.advance(1)
+        actors.hang("start")
+        await engine.enqueue("a")
+        await engine.end("a", aj.RestartActor())
+        assert (pool.has_started, get_status(pool).ready) == (True, 0)
+
     async def test_one_ready_actor_keeps_the_pool_available(self, engine: Engine, actors: Actors) -> None:
         pool = await engine.start_pool(make_actor=actors)
         actors.start_errors = [OSError() for _ in range(20)]
@@ -190,34 +203,29 @@ class TestActors:
         await engine.clock.settle()
         assert actors.events == ["start 1", "start 2"]
 
-    @pytest.mark.parametrize(("idle_seconds", "events"), [(0.75, ["check 1"]), (1.0, ["check 1", "check 1"])])
-    async def test_actor_is_checked_before_each_run_unless_it_has_just_started(
-        self, engine: Engine, actors: Actors, idle_seconds: float, events: list[str]
-    ) -> None:
+    async def test_actor_is_checked_before_each_run(self, engine: Engine, actors: Actors) -> None:
         await engine.start_pool(make_actor=actors)
-        await engine.clock.advance(idle_seconds)
         await engine.enqueue("a", "b")
-        await engine.clock.advance(10)
         await engine.end("a")
-        assert (actors.events, engine.started) == (["start 1", *events], ["a", "b"])
+        assert (actors.events, engine.started) == (["start 1", "check 1", "check 1"], ["a", "b"])
 
-    @pytest.mark.parametrize("liveness", [False, OSError(), SystemExit(), asyncio.CancelledError()], ids=repr)
+    @pytest.mark.parametrize("error", [None, OSError(), SystemExit(), asyncio.CancelledError()], ids=repr)
     async def test_dead_actor_leaves_its_run_to_its_replacement(
-        self, engine: Engine, actors: Actors, liveness: bool | BaseException
+        self, engine: Engine, actors: Actors, error: BaseException | None
     ) -> None:
-        actors.liveness = liveness
+        actors.dead = {1}
+        actors.check_error = error
         await engine.start_pool(make_actor=actors)
-        await engine.clock.advance(1)
         await engine.enqueue("a")
-        assert actors.events == ["start 1", "check 1", "stop 1", "start 2"]
+        assert actors.events == ["start 1", "check 1", "stop 1", "start 2", "check 2"]
         assert (find_actor(engine, "a").number, engine.outcomes) == (2, [])
 
     async def test_run_of_a_dead_actor_stays_ahead_of_prefetched_runs(self, engine: Engine, actors: Actors) -> None:
-        actors.liveness = False
         pool = await engine.start_pool(make_actor=actors)
         pool.load.average_seconds = 0.0
         await engine.enqueue("warm-up")
         await engine.end("warm-up")
+        actors.dead = {1}
         await engine.clock.advance(1)
         await engine.enqueue("a", "b")
         assert (engine.started, pool.statistics().mailbox) == (["warm-up", "a"], 1)
@@ -294,7 +302,7 @@ class TestActors:
         actors.hang("start")
         await scale(engine, pool, 2)
         await engine.end("a", aj.RestartActor())
-        assert actors.events == ["start 1", "start 2", "stop 1", "start 3"]
+        assert actors.events == ["start 1", "check 1", "start 2", "stop 1", "start 3"]
 
     async def test_restart_during_a_shutdown_leaves_idle_actors_alone(self, engine: Engine, actors: Actors) -> None:
         pool = await engine.start_pool(2, make_actor=actors)
@@ -380,26 +388,82 @@ class TestActors:
 
 
 class TestChecks:
-    async def test_actor_whose_check_always_fails_still_performs_runs(self, engine: Engine, actors: Actors) -> None:
-        actors.liveness = False
+    async def test_recycling_needs_no_backoff_and_is_no_error(self, engine: Engine, actors: Actors) -> None:
         pool = await engine.start_pool(make_actor=actors)
         await engine.enqueue("a", "b", "c")
-        await engine.end("a")
-        await engine.end("b")
+        for run_id in "ab":
+            actors.dead.add(find_actor(engine, run_id).number)
+            await engine.end(run_id)
         assert [find_actor(engine, run_id).number for run_id in "abc"] == [1, 2, 3]
         assert get_status(pool) == ActorStatus(name="Actor", ready=1, restarts={"not_alive": 2}, last_error=None)
 
     @pytest.mark.parametrize(
-        ("liveness", "level", "cause"),
-        [(False, "INFO", "returned a false value"), (OSError("smtp://a:hunter2@mail"), "WARNING", "OSError: smtp://")],
+        ("error", "cause"), [(None, "is_alive() returned a false value"), (OSError("down"), "OSError: down")]
+    )
+    async def test_successor_that_fails_its_check_has_failed_to_start(
+        self, engine: Engine, actors: Actors, error: OSError | None, cause: str
+    ) -> None:
+        actors.is_server_up = False
+        actors.check_error = error
+        pool = await engine.start_pool(make_actor=actors)
+        await engine.enqueue("a")
+        assert actors.events == ["start 1", "check 1", "stop 1", "start 2", "check 2", "stop 2"]
+        assert get_status(pool).restarts == {"not_alive": 1, "start_failed": 1}
+        assert str(pool.unavailable_reason).startswith(f"An actor failed to start: {cause}")
+        await engine.clock.advance(10)
+        assert (engine.started, engine.outcomes, pool.is_failing) == ([], [("a", "interrupted")], True)
+
+        actors.is_server_up = True
+        await engine.clock.advance(6)
+        await engine.enqueue("b")
+        assert (engine.started, pool.unavailable_reason) == (["b"], None)
+
+    async def test_actor_that_is_added_during_an_outage_is_not_ready(self, engine: Engine, actors: Actors) -> None:
+        actors.is_server_up = False
+        pool = await engine.start_pool(make_actor=actors)
+        await engine.enqueue("a")
+        await scale(engine, pool, 3)
+        assert (get_status(pool).ready, pool.unavailable_reason is None) == (0, False)
+
+    async def test_outage_that_begins_with_a_restart_costs_no_more_runs(self, engine: Engine, actors: Actors) -> None:
+        await engine.start_pool(make_actor=actors)
+        await engine.enqueue("a", "b")
+        actors.is_server_up = False
+        await engine.end("a", aj.RestartActor())
+        assert engine.started == ["a"]
+
+    @pytest.mark.parametrize(("idle_seconds", "checks"), [(0.75, 1), (1.0, 2)])
+    async def test_check_of_a_start_is_valid_for_a_second(
+        self, engine: Engine, actors: Actors, idle_seconds: float, checks: int
+    ) -> None:
+        actors.dead = {1}
+        pool = await engine.start_pool(make_actor=actors)
+        await engine.enqueue("a")
+        await scale(engine, pool, 2)
+        await engine.clock.advance(idle_seconds)
+        await engine.enqueue("b")
+        assert (find_actor(engine, "b").number, actors.events.count("check 3")) == (3, checks)
+
+    async def test_stopping_interrupts_the_check_of_a_start(self, engine: Engine, actors: Actors) -> None:
+        actors.is_server_up = False
+        pool = await engine.start_pool(make_actor=actors)
+        await engine.enqueue("a")
+        actors.hang("check")
+        await engine.clock.advance(1)
+        await pool.stop()
+        assert actors.events[-3:] == ["start 3", "check 3", "stop 3"]
+
+    @pytest.mark.parametrize(
+        ("error", "level", "cause"),
+        [(None, "INFO", "returned a false value"), (OSError("smtp://a:hunter2@mail"), "WARNING", "OSError: smtp://")],
     )
     async def test_failed_check_is_logged_with_its_cause(
-        self, engine: Engine, actors: Actors, caplog: pytest.LogCaptureFixture, liveness: Any, level: str, cause: str
+        self, engine: Engine, actors: Actors, caplog: pytest.LogCaptureFixture, error: Any, level: str, cause: str
     ) -> None:
         caplog.set_level(logging.INFO, "actorjobs")
-        actors.liveness = liveness
+        actors.dead = {1}
+        actors.check_error = error
         await engine.start_pool(make_actor=actors)
-        await engine.clock.advance(1)
         await engine.enqueue("a")
         assert [(record.levelname, cause in record.getMessage()) for record in caplog.records] == [(level, True)]
         assert "hunter2" not in caplog.text
@@ -418,16 +482,19 @@ class TestChecks:
         assert (engine.started, engine.outcomes) == ([], [("a", "interrupted")])
 
     @pytest.mark.parametrize("concurrency", [2, 10])
-    async def test_slow_check_that_always_fails_does_not_starve_a_run(self, engine: Engine, concurrency: int) -> None:
-        class Slow(aj.Actor):
+    async def test_slow_checks_of_expired_actors_do_not_starve_a_run(self, engine: Engine, concurrency: int) -> None:
+        class Expiring(aj.Actor):
+            async def on_start(self) -> None:
+                self.expires_at = engine.clock.monotonic() + 3
+
             async def is_alive(self) -> bool:
                 await engine.clock.sleep(2)
-                return False
+                return engine.clock.monotonic() < self.expires_at
 
-        await engine.start_pool(concurrency, make_actor=Slow)
-        await engine.clock.advance(1)
+        await engine.start_pool(concurrency, make_actor=Expiring)
+        await engine.clock.advance(3)
         await engine.enqueue("a")
-        await engine.clock.advance(5)
+        await engine.clock.advance(7)
         assert (engine.started, engine.outcomes) == (["a"], [])
 
     async def test_healthy_actor_takes_the_run_of_a_dead_actor(self, engine: Engine, actors: Actors) -> None:
@@ -480,7 +547,7 @@ class TestWaitingClaims:
         """Return a pool whose only actor is dead, and whose replacement is slow to start."""
         pool = await engine.start_pool(make_actor=actors)
         await engine.clock.advance(1)
-        actors.liveness = False
+        actors.dead = {1}
         actors.hang("start")
         return pool
 
@@ -536,8 +603,9 @@ class TestWaitingClaims:
                 await engine.clock.sleep(3)
 
             async def is_alive(self) -> bool:
-                return False
+                return next(checks)
 
+        checks = iter([False, True])
         await engine.start_pool(2, make_actor=Device)
         await engine.clock.advance(5)
         await engine.enqueue("a")

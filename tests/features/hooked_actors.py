@@ -100,6 +100,16 @@ def work(number: int) -> int:
     return os.getpid()
 
 
+class LazyClient(aj.Actor):
+    """An actor that always starts, but whose server is down until it is released."""
+
+    def is_alive(self) -> bool:
+        return get_path("released").exists()
+
+    def on_stop(self) -> None:
+        record("closed", self.index)
+
+
 class Item(BaseModel):
     n: int
 

@@ -255,14 +255,26 @@ async def test_a_run_that_is_waiting_for_a_check_does_not_start_after_the_grace_
 ) -> None:
     monkeypatch.setenv("ACTOR_SCRIPT", "is_alive returns shutdown")
     async with build_runtime(sqlite_url, aj.Queue(1, actor=AsyncHooks), work, grace=0) as runtime:
-        for number in range(2):
-            await work.dispatch(number)
+        await work.dispatch(0)
         await until(lambda: read("is_alive"))
         closing = asyncio.create_task(runtime.close())
         await until(lambda: "grace period" in caplog.text)
         release()
         await closing
-    assert read("work") == [0]
+    assert read("work") == []
+
+
+@pytest.mark.parametrize("isolation", ISOLATIONS)
+async def test_runs_wait_while_new_actors_fail_their_checks(sqlite_url: str, isolation: Any) -> None:
+    queue = aj.Queue(1, actor=actors.LazyClient, isolation=isolation)
+    async with aj.Runtime(store=sqlite_url, jobs=[work], queues={"default": queue}) as runtime:
+        handle = await work.dispatch(0)
+        await until(lambda: runtime.health and len(read("closed")) >= 2)
+        assert "failed to start: is_alive() returned a false value" in runtime.health["queue default"]
+        assert read("work") == []
+        release()
+        await handle.result(timeout=TIMEOUT_SECONDS)
+        assert runtime.health == {}
 
 
 async def test_queues_stop_their_actors_concurrently(sqlite_url: str, timeouts: Timeouts) -> None:

@@ -82,9 +82,10 @@ async def test_constant_restarts_are_written_once_per_heartbeat(
         async def on_start(self) -> None:
             nonlocal starts
             starts += 1
+            self.checks = iter([True])
 
         async def is_alive(self) -> bool:
-            return False
+            return next(self.checks, False)
 
     async with make_runtime(job, queues={"mail": aj.Queue(1, actor=Mailer)}, clock=clock) as runtime:
         for _ in range(16):
