@@ -1,31 +1,15 @@
-"""The entry point of the `actorjobs` command.
-
-Errors are reported as one line and an exit status instead of a traceback. With `--json`,
-the line is a JSON object.
-"""
+"""The entry point of the `actorjobs` command."""
 
 from __future__ import annotations
 
-import json
-import os
 import sys
-import traceback
 from collections.abc import Sequence
-from contextlib import suppress
 from itertools import takewhile
 from typing import NoReturn
 
-from actorjobs._cli.interrupts import ignore_interrupts
-from actorjobs._cli.stdout import OutputFailed, checked_stdout
+from actorjobs._cli.exit_status import exit_with_error, report_error
+from actorjobs._cli.stdout import checked_stdout
 from actorjobs._support import platform
-from actorjobs._support.text import one_line
-from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid, UnknownJob, UnknownQueue, UnknownSchedule
-
-EXIT_FAILURE = 1
-EXIT_USAGE = 2
-EXIT_INTERRUPTED = 130
-EXIT_BROKEN_PIPE = 141
-"""The status that a shell reports for a process killed by SIGPIPE."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -35,8 +19,26 @@ def main(arguments: Sequence[str] | None = None) -> None:
     # The option is needed for errors that occur before it is parsed, or that prevent parsing it.
     as_json = "--json" in takewhile(lambda argument: argument != "--", args)
     owns_process = arguments is None
-    if owns_process and args[:1] == ["worker"]:  # This must precede the slow imports.
-        platform.exit_on_sigterm_as_pid_1()
+    if owns_process and args[:1] == ["worker"]:
+        _run_worker_command(args, as_json)
+    else:
+        _run_command(args, as_json, owns_process=owns_process)
+
+
+def _run_worker_command(args: list[str], as_json: bool) -> None:
+    """Run `actorjobs worker`, which exits even if the application's threads keep running."""
+    platform.exit_on_sigterm_as_pid_1()  # This must precede the slow imports.
+    try:
+        _run_command(args, as_json, owns_process=True)
+    except BaseException as error:
+        from actorjobs._cli.worker.exiting import exit_now, prepare_exit
+
+        if not prepare_exit():
+            exit_now(report_error(error))
+        raise
+
+
+def _run_command(args: list[str], as_json: bool, *, owns_process: bool) -> NoReturn:
     try:
         from actorjobs._cli.app import app
 
@@ -47,54 +49,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
             status = app(
                 args=args, prog_name="actorjobs", standalone_mode=not as_json, obj={"owns_process": owns_process}
             )
-    except OutputFailed as error:
-        _exit_without_output(error.cause, as_json)
-    except (InvalidOption, PayloadInvalid, UnknownJob, UnknownQueue, UnknownSchedule) as error:
-        _exit_with(type(error).__name__, str(error), EXIT_USAGE, as_json)
-    except ActorJobsError as error:
-        _exit_with(type(error).__name__, str(error), EXIT_FAILURE, as_json)
-    except KeyboardInterrupt:
-        ignore_interrupts()  # A second interrupt would print a traceback.
-        sys.exit(EXIT_INTERRUPTED)
-    except (Exception, SystemExit) as error:
-        if not as_json or (isinstance(error, SystemExit) and not error.code):
-            raise
-        _exit_with_foreign_error(error)
+    except BaseException as error:
+        exit_with_error(error, as_json)
     sys.exit(status or 0)
-
-
-def _exit_with_foreign_error(error: BaseException) -> NoReturn:
-    """Print an error as JSON, and exit with the status that Typer or Python would use."""
-    import typer
-
-    if isinstance(error, typer.Abort):
-        sys.stderr.write("\n")  # End the line of the prompt.
-        _exit_with("Aborted", "The prompt was not confirmed. Pass --yes to skip the prompt.", EXIT_FAILURE, True)
-    if isinstance(error, SystemExit):  # The application called sys.exit(), typically while it was being imported.
-        status = error.code if isinstance(error.code, int) else EXIT_FAILURE
-        _exit_with("SystemExit", f"The application exited: {error.code}", status, True)
-    # The base class of usage errors is Click's or Typer's own, depending on the version of Typer.
-    if (format_message := getattr(error, "format_message", None)) is not None:
-        _exit_with("UsageError", format_message(), getattr(error, "exit_code", EXIT_FAILURE), True)
-    traceback.print_exception(error)
-    _exit_with(type(error).__name__, str(error), EXIT_FAILURE, True)
-
-
-def _exit_without_output(error: OSError, as_json: bool) -> NoReturn:
-    """Exit after a failed write to standard output."""
-    # Redirect to the null device, or Python's final flush would fail again.
-    with suppress(OSError, ValueError):
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    if platform.is_broken_pipe(error):
-        sys.exit(EXIT_BROKEN_PIPE)
-    _exit_with("OutputFailed", f"Cannot write to standard output: {error.strerror or error}", EXIT_FAILURE, as_json)
-
-
-def _exit_with(kind: str, message: str, status: int, as_json: bool) -> NoReturn:
-    line = f"actorjobs: {one_line(message)}"
-    if as_json:
-        # Unlike orjson, json accepts the lone surrogates of an undecodable argument.
-        error = {"type": kind, "message": one_line(message), "exit_status": status}
-        line = json.dumps({"error": error}, separators=(",", ":"))
-    sys.stderr.write(f"{line}\n")
-    sys.exit(status)

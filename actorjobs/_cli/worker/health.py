@@ -1,7 +1,7 @@
 """Serve a worker's liveness and readiness probes over HTTP.
 
 `/live` succeeds while the event loop is running, and `/ready` while the worker is
-accepting runs.
+accepting runs, which requires that each pool has had a working actor.
 """
 
 from __future__ import annotations

@@ -16,15 +16,15 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from actorjobs._brokers.notifier import is_policy_component
-from actorjobs._cli.main import EXIT_FAILURE
+from actorjobs._cli.exit_status import EXIT_FAILURE, report_error
+from actorjobs._cli.worker.exiting import exit_now, prepare_loop_close
 from actorjobs._cli.worker.health import health_server
 from actorjobs._cli.worker.systemd import SystemdNotifier
 from actorjobs._engine.events import Subscriber
 from actorjobs._isolation.bootstrap import may_fork
-from actorjobs._isolation.process_state import flush_files
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lease import SESSION_TRUST_SECONDS
 from actorjobs._model.lifecycle import FAILURES, TERMINAL
@@ -33,9 +33,9 @@ from actorjobs._runtime.internals import get_session, get_store
 from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._runtime.session import PoolsFailing
 from actorjobs._support import platform
-from actorjobs._support.debugger import detect_pause, reject_breakpoints
+from actorjobs._support.debugger import reject_breakpoints
 from actorjobs._support.text import plural
-from actorjobs._tasks import start_task, wait_for_event
+from actorjobs._tasks import wait_for_event
 from actorjobs._worker.liveness.detector import has_silent_workers
 from actorjobs._worker.liveness.lease import Lease
 from actorjobs._worker.subprocesses import stop_subprocesses
@@ -57,7 +57,6 @@ EXIT_FORCED = 3
 FORCE_STOP_TIMEOUT = 8.0
 STARTUP_CLEANUP_TIMEOUT = 5.0
 """The seconds after the grace period for which a canceled startup may delay the exit."""
-EXIT_TIMEOUT = 0.5
 GC_THRESHOLD = 10_000
 """The number of allocations that triggers a young-generation garbage collection."""
 RESCUE_CHECK_INTERVAL = 0.5
@@ -160,60 +159,24 @@ def _run_worker(runtime: Runtime, options: WorkerOptions, notifier: SystemdNotif
         logger.warning("--metrics-port will serve no metrics because OTEL_SDK_DISABLED=true")
     telemetry = configure(service_name=options.service_name, readers=[] if server is None else [server.start()])
     try:
-        status = run_on_uvloop(_WorkerProcess(runtime, options, telemetry, notifier).run(parent_pipe))
+        return _run_loop(_WorkerProcess(runtime, options, telemetry, notifier).run(parent_pipe))
     finally:
         if server is not None:
             server.stop()
-    stop_subprocesses()
-    # A handler may be in a debugger, or ignoring cancellation. Its run has already been released.
-    if detect_pause() or not _join_threads():
-        _exit_now(status)
-    flush_open_files()
-    return status
 
 
-async def _exit_if_stuck(status: int) -> None:
-    """Exit immediately if a task or an `asyncio.to_thread()` call would keep the loop from closing."""
-    tasks = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in tasks:
-        task.cancel()
-    if tasks and (await asyncio.wait(tasks, timeout=EXIT_TIMEOUT))[1]:
-        _exit_now(status)
-    joining = start_task(asyncio.get_running_loop().shutdown_default_executor())
-    await asyncio.wait({joining}, timeout=EXIT_TIMEOUT)
-    if not joining.done():
-        flush_open_files()
-        _exit_now(status)
-
-
-def flush_open_files() -> None:
-    """Flush all files that the application has left open.
-
-    At exit, Python flushes only the files that it frees. That excludes objects frozen
-    by `gc.freeze()` and globals of a module that a function still references.
-    """
-    gc.unfreeze()
-    flush_files()
-
-
-def _join_threads() -> bool:
-    """Wait briefly for all non-daemon threads, and return whether they exited."""
-    deadline = time.monotonic() + EXIT_TIMEOUT
-    for thread in threading.enumerate():
-        if thread is not threading.current_thread() and not thread.daemon:
-            thread.join(max(0.0, deadline - time.monotonic()))
-            if thread.is_alive():
-                return False
-    return True
-
-
-def _exit_now(status: int) -> NoReturn:
-    stop_subprocesses()
-    if detect_pause():
-        platform.reset_terminal()
-    sys.stdout.flush()
-    sys.stderr.flush()
-    os._exit(status)
+def _run_loop(work: Coroutine[Any, Any, int]) -> int:
+    """Return the worker's exit status, or exit immediately if the loop cannot close."""
+    with asyncio.Runner(loop_factory=_find_loop_factory()) as runner:
+        try:
+            status = runner.run(work)
+        except BaseException as error:
+            if not runner.run(prepare_loop_close()):
+                exit_now(report_error(error))
+            raise
+        if not runner.run(prepare_loop_close()):
+            exit_now(status)
+        return status
 
 
 def freeze_gc() -> None:
@@ -228,13 +191,16 @@ def freeze_gc() -> None:
 
 def run_on_uvloop(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on uvloop if it is installed, otherwise on the default loop."""
-    run: Callable[[Coroutine[Any, Any, T]], T] = asyncio.run
-    with suppress(ImportError):
-        import uvloop
+    with asyncio.Runner(loop_factory=_find_loop_factory()) as runner:
+        return runner.run(coroutine)
 
-        run = uvloop.run
-    # Call this outside the block, or the ImportError would become the context of every handler error.
-    return run(coroutine)
+
+def _find_loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
+    try:
+        import uvloop
+    except ImportError:
+        return None
+    return uvloop.new_event_loop
 
 
 class _RunTotals(Subscriber):
@@ -324,8 +290,7 @@ class _WorkerProcess:
             if worker is not None and worker.exit_settlements.pending:
                 stop_subprocesses()
                 await worker.exit_settlements.write()
-                _exit_now(status)
-            await _exit_if_stuck(status)
+                exit_now(status)
             return status
 
     async def _open_runtime(self) -> bool:
@@ -348,9 +313,7 @@ class _WorkerProcess:
     async def _abort_startup(self) -> int:
         async with self._telemetry:
             logger.info("Worker stopped during startup")
-        status = EXIT_FORCED if self._is_forced else 0
-        await _exit_if_stuck(status)
-        return status
+        return EXIT_FORCED if self._is_forced else 0
 
     def _set_startup_deadline(self) -> None:
         """Exit after the grace period if the canceled startup has not ended.
@@ -365,14 +328,18 @@ class _WorkerProcess:
             if not self._is_started:
                 logger.error("The startup did not stop in time. Runtime(context=...) may be blocking or slow to exit.")
                 self._is_forced = True  # Stopping the subprocesses may unblock the main thread, which then exits first.
-                _exit_now(EXIT_FORCED)
+                exit_now(EXIT_FORCED)
 
         timer = threading.Timer(self._grace + STARTUP_CLEANUP_TIMEOUT, exit_if_starting)
         timer.daemon = True
         timer.start()
 
     def _is_ready(self) -> bool:
-        return self._is_started and not self._is_draining and self._is_healthy()
+        return self._is_started and not self._is_draining and self._has_started_pools() and self._is_healthy()
+
+    def _has_started_pools(self) -> bool:
+        worker = get_session(self._runtime).worker
+        return worker is None or all(pool.has_started for pool in worker.pools)
 
     def _is_healthy(self) -> bool:
         # A broker policy affects no run and may be permanent, so it must not block a rollout.
@@ -425,7 +392,7 @@ class _WorkerProcess:
         self._request_stop()
         self._runtime.force_stop()
         # Releasing runs takes milliseconds. If it hangs, they are rescued when the lease expires.
-        timer = threading.Timer(FORCE_STOP_TIMEOUT, _exit_now, (EXIT_FORCED,))
+        timer = threading.Timer(FORCE_STOP_TIMEOUT, exit_now, (EXIT_FORCED,))
         timer.daemon = True
         timer.start()
 

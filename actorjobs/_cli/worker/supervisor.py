@@ -17,9 +17,10 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from actorjobs._cli.main import EXIT_USAGE
+from actorjobs._cli.exit_status import EXIT_USAGE
+from actorjobs._cli.worker.exiting import flush_open_files
 from actorjobs._cli.worker.forking import Parent, import_drivers
-from actorjobs._cli.worker.process import WorkerOptions, exit_status, flush_open_files, freeze_gc, run_worker
+from actorjobs._cli.worker.process import WorkerOptions, exit_status, freeze_gc, run_worker
 from actorjobs._cli.worker.systemd import SystemdNotifier
 from actorjobs._isolation.child.resource_limits import resident_memory
 from actorjobs._isolation.forking import find_fork_hazard

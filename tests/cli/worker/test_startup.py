@@ -1,4 +1,4 @@
-"""Stop a worker that is still importing its application or entering its context."""
+"""A worker whose startup is slow, fails, or is stopped."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ import shutil
 import signal
 import subprocess
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from tests.cli.conftest import Cli, Shell, wait_until_stopping
-from tests.cli.test_cli import wait_for
+from tests.cli.test_cli import get_health_status, wait_for
+from tests.support.ports import free_port
 from tests.support.processes import children_of, is_alive
 
 pytestmark = pytest.mark.slow
@@ -60,6 +62,51 @@ if os.fork() == 0:
     print(repr(signal.getsignal(signal.SIGTERM)), flush=True)
     os._exit(0)
 time.sleep(600)
+"""
+
+THREADED_APP = """
+import asyncio, os, sys, threading
+from contextlib import asynccontextmanager
+import actorjobs as aj
+
+def start_thread():
+    threading.Thread(target=threading.Event().wait).start()
+
+def block_executor():
+    asyncio.get_running_loop().run_in_executor(None, threading.Event().wait)
+
+def fail():
+    raise ConnectionError("The service is down")
+
+@aj.job("mail")
+async def mail() -> None: ...
+
+@asynccontextmanager
+async def services():
+    exec(os.environ.get("IN_CONTEXT", ""))
+    yield
+
+exec(os.environ.get("ON_IMPORT", "start_thread()"))
+runtime = aj.Runtime(jobs=[mail], context=services)
+"""
+
+MODEL_APP = """
+import asyncio, os, pathlib
+import actorjobs as aj
+
+class Model(aj.Actor):
+    async def on_start(self):
+        pathlib.Path("loading").touch()
+        while not os.path.exists("loaded"):
+            await asyncio.sleep(0.01)
+
+@aj.job("embed", queue="models")
+async def embed() -> None: ...
+
+@aj.job("mail", queue="mail")
+async def mail() -> None: ...
+
+runtime = aj.Runtime(jobs=[embed, mail], queues={"models": aj.Queue(1, actor=Model)})
 """
 
 AS_PID_1 = ("unshare", "--map-root-user", "--pid", "--kill-child")
@@ -146,3 +193,62 @@ def test_starting_workers_exit_if_their_supervisor_is_killed(shell: Shell, event
     assert len(workers) == 2
     supervisor.kill()
     wait_for(lambda: not any(map(is_alive, workers)))
+
+
+@pytest.mark.usefixtures("empty_store")
+def test_worker_is_ready_once_each_pool_has_an_actor_even_if_paused(shell: Shell, cli: Cli) -> None:
+    (shell.directory / "shop.py").write_text(MODEL_APP)
+    assert cli("queues", "pause", "models")[0] == 0
+    port = free_port()
+    worker = shell.start("worker", f"--health-port={port}")
+    assert worker.stdout is not None
+    assert any("Worker started" in line for line in worker.stdout)
+    wait_for((shell.directory / "loading").exists)
+    assert (get_health_status(port, "/live"), get_health_status(port, "/ready")) == (200, 503)
+    (shell.directory / "loaded").touch()
+    wait_for(lambda: get_health_status(port, "/ready") == 200)
+
+
+@pytest.mark.usefixtures("empty_store")
+class TestExitDespiteThreads:
+    @pytest.fixture(autouse=True)
+    def application(self, shell: Shell) -> None:
+        (shell.directory / "shop.py").write_text(THREADED_APP)
+
+    @pytest.mark.parametrize(
+        ("variables", "status", "message"),
+        [
+            ({"ON_IMPORT": "start_thread(); fail()"}, 2, "actorjobs: Failed to import 'shop'"),
+            ({"ON_IMPORT": "start_thread(); sys.exit('No license')"}, 1, "No license"),
+            ({"ON_IMPORT": "start_thread(); raise KeyboardInterrupt"}, 130, None),
+            ({"ACTORJOBS_GRACE": "soon"}, 2, "ACTORJOBS_GRACE"),
+            ({"ACTORJOBS_STORE_URL": "sqlite:///shop.py"}, 1, "actorjobs: "),
+            ({"IN_CONTEXT": "fail()"}, 1, "ConnectionError: The service is down"),
+            ({"IN_CONTEXT": "sys.exit(7)"}, 7, None),
+            ({"IN_CONTEXT": "block_executor(); fail()"}, 1, "ConnectionError: The service is down"),
+            ({"IN_CONTEXT": "block_executor(); sys.exit(7)"}, 7, None),
+            ({"IN_CONTEXT": "block_executor(); aj.Queue(0)"}, 2, "actorjobs: Expected concurrency"),
+        ],
+        ids=str,
+    )
+    def test_failed_startup_has_its_usual_message_and_status(
+        self, shell: Shell, variables: dict[str, Any], status: int, message: str | None
+    ) -> None:
+        result = shell("worker", **variables)
+        assert result.returncode == status, result.stderr
+        assert message is None or result.stderr.count(message) == 1
+
+    def test_supervisor_restarts_a_failed_process_and_stops(self, shell: Shell) -> None:
+        supervisor = shell.start("worker", "--processes=2", ON_IMPORT="", IN_CONTEXT="start_thread(); fail()")
+        assert supervisor.stdout is not None
+        assert any("died (status 1); restarting" in line for line in supervisor.stdout)
+        supervisor.terminate()
+        supervisor.communicate(timeout=60)
+
+    def test_supervisor_exits_although_it_has_a_thread(self, shell: Shell) -> None:
+        assert shell("worker", "--processes=2", IN_CONTEXT="aj.Queue(0)").returncode == 2
+
+    def test_reloader_sees_the_failure(self, shell: Shell) -> None:
+        reloader = shell.start("worker", "--reload", IN_CONTEXT="fail()")
+        assert reloader.stdout is not None
+        assert any("Worker exited with status 1" in line for line in reloader.stdout)
