@@ -293,6 +293,8 @@ class ChildProcess:
                     self._handler.attempt.child_started()
                 case "result" if message["run"] == self._runs and not self._result.done():
                     self._requested_recycle = message["should_recycle"] is True
+                    if message["has_left_transaction"] is True and self._handler is not None:
+                        self._handler.attempt.slot.needs_restart = True
                     # Middleware may have ended the attempt while its handler is still running.
                     if message["is_busy"] is True:
                         self.kill()

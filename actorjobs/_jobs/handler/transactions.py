@@ -1,4 +1,4 @@
-"""Detect the open transactions that a checkpoint or a durable step would outlive.
+"""Detect the open transactions that a checkpoint, a step, or an attempt would outlive.
 
 A checkpoint commits on its own connection. It is checked against the injected sessions
 and connections, and those that the caller or a finished task of its handler has used.
@@ -7,7 +7,8 @@ A step is checked against the transactions that it has begun or used, even for a
 later transaction on the same connection may belong to another run, and does not count.
 
 In both cases, a task that is still running may commit its own transaction. Bare database
-drivers are not detected. All references are weak, so no connection is kept alive.
+drivers cannot be tracked, but `is_in_transaction` can query a given connection. All
+references are weak, so no connection is kept alive.
 """
 
 from __future__ import annotations
@@ -33,6 +34,25 @@ _WRITE = re.compile(
     r"(?:\s|--[^\n]*|/\*.*?\*/)*+(?:WITH\b.*?[()]\s*)?(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE|CALL)\s",
     re.IGNORECASE | re.DOTALL,
 )
+
+_LIBPQ_IN_TRANSACTION = (1, 2, 3)
+"""The statuses ACTIVE, INTRANS, and INERROR."""
+_MYSQL_IN_TRANSACTION = 1
+"""The status flag SERVER_STATUS_IN_TRANS."""
+
+_DRIVERS: tuple[tuple[str, str, Callable[[Any], object]], ...] = (
+    ("sqlite3", "Connection", lambda db: db.in_transaction),
+    ("aiosqlite", "Connection", lambda db: db.in_transaction),
+    ("psycopg", "BaseConnection", lambda db: db.info.transaction_status in _LIBPQ_IN_TRANSACTION),
+    ("psycopg2.extensions", "connection", lambda db: db.info.transaction_status in _LIBPQ_IN_TRANSACTION),
+    ("asyncpg", "Connection", lambda db: db.is_in_transaction()),
+    ("asyncpg.pool", "PoolConnectionProxy", lambda db: db.is_in_transaction()),
+    ("pymysql.connections", "Connection", lambda db: db.open and db.server_status & _MYSQL_IN_TRANSACTION),
+    ("aiomysql", "Connection", lambda db: not db.closed and db.get_transaction_status()),
+    ("asyncmy", "Connection", lambda db: db.connected and db.get_transaction_status()),
+    ("mysql.connector.abstracts", "MySQLConnectionAbstract", lambda db: db.in_transaction),
+)
+"""The module and name of each driver's connection class, and how to read its state."""
 
 _TaskReference: TypeAlias = ref[asyncio.Task[Any]]
 
@@ -66,10 +86,10 @@ def require_commit() -> None:
 
 
 def has_open_transaction(scope: object, *, ignore_joined: bool) -> bool:
-    """Return `True` if a step or branch has begun or used a transaction that is still open.
+    """Return `True` if a handler, step, or branch has begun or used a transaction that is still open.
 
     Args:
-        scope: The step's try, or the branch.
+        scope: The handler's context, the step's try, or the branch.
         ignore_joined: Whether to ignore a connection's transaction if a session has
             joined it. The session's own transaction still counts.
     """
@@ -77,11 +97,31 @@ def has_open_transaction(scope: object, *, ignore_joined: bool) -> bool:
     for owner, tasks in [*_find_open(scope), *_find_begun(scope)]:
         if ignore_joined and owner in _owners and _owners[owner]() is not owner:
             continue
-        if owner.get_transaction() in _autocommitted and not _has_changes(owner):
+        if _is_autocommitted(owner):
             continue
         if any(task is None or task() is caller or _has_finished(task) for task in tasks):
             return True
     return False
+
+
+def is_in_transaction(value: Any) -> bool:
+    """Return `True` if a value is a session or connection with an open transaction.
+
+    This does no I/O, and works in any thread.
+    """
+    if (owner := _find_owner(value)) is not None:
+        if not _is_instance(owner, "sqlalchemy", "Connection"):
+            return owner.in_transaction() and not _is_autocommitted(owner)
+        return owner.in_transaction() and (owner.invalidated or _can_roll_back(owner))
+    for module, name, read_state in _DRIVERS:
+        if _is_instance(value, module, name):
+            with suppress(Exception):  # Some drivers raise an error if the connection is closed.
+                return bool(read_state(value))
+    return False
+
+
+def _is_autocommitted(owner: Any) -> bool:
+    return owner.get_transaction() in _autocommitted and not _has_changes(owner)
 
 
 def _find_left_by_tasks() -> Iterator[object]:
@@ -148,16 +188,21 @@ def watch_injected(values: Iterable[Any]) -> AbstractContextManager[None]:
 
 
 def _watch(value: Any) -> object:
+    owner = _find_owner(value)
+    if _is_instance(owner, "sqlalchemy", "Connection") and owner not in _owners:
+        _watch_statements(owner, owner)
+    return owner
+
+
+def _find_owner(value: Any) -> Any:
     """Return the synchronous session or connection behind a value, or `None`."""
     if _is_instance(value, "sqlalchemy.ext.asyncio", "AsyncSession"):
         return value.sync_session
     if _is_instance(value, "sqlalchemy.ext.asyncio", "AsyncConnection"):
-        value = value.sync_connection
-    if _is_instance(value, "sqlalchemy", "Connection"):
-        if value not in _owners:
-            _watch_statements(value, value)
+        return value.sync_connection
+    if _is_instance(value, "sqlalchemy", "Connection") or _is_instance(value, "sqlalchemy.orm", "Session"):
         return value
-    return value if _is_instance(value, "sqlalchemy.orm", "Session") else None
+    return None
 
 
 def _is_instance(value: object, module: str, name: str) -> bool:

@@ -1,0 +1,116 @@
+"""Roll back the transactions that a failed attempt has left on its actor's connections.
+
+Replacing the actor is not enough. Its `on_stop` may commit, as a psycopg connection does
+when it leaves an `ExitStack`, or may leave the connection open with its locks.
+
+These functions must run in the process that has the actor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import sqlite3
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any, cast
+
+from anyio import CapacityLimiter
+
+from actorjobs._engine.instance import Failure
+from actorjobs._engine.invoke import run_in_thread
+from actorjobs._engine.outcome import CallResult
+from actorjobs._jobs.actor import Actor
+from actorjobs._jobs.handler.context import JobContext
+from actorjobs._jobs.handler.transactions import has_open_transaction, is_in_transaction
+from actorjobs._model.run import Outcome
+from actorjobs._support.threads import SerialExecutor
+from actorjobs._tasks import start_task
+
+logger = logging.getLogger("actorjobs.worker")
+
+ROLLBACK_TIMEOUT = 2.0
+"""The seconds for which a rollback may delay the settlement, even at shutdown."""
+
+MAX_ITEMS = 100
+"""The number of items to search in each of the actor's collections, which may be large."""
+
+
+def has_failed(result: CallResult) -> bool:
+    """Return `True` unless the call has succeeded for all of its runs, or was suspended.
+
+    The steps of a suspended run are recorded as done, so their writes must not be undone.
+    """
+    if isinstance(result, BaseException):
+        return True
+    return result.outcome not in (Outcome.SUCCEEDED, Outcome.SUSPENDED) or any(map(has_failed, result.members))
+
+
+async def roll_back_actor(actor: Actor, ctx: JobContext[Any], thread: SerialExecutor | None) -> bool:
+    """Roll back the actor's connections, and return whether the attempt left a transaction open."""
+    connections = find_open_connections(actor)
+    if not connections:
+        # The handler may have used SQLAlchemy through an object that the search does not reach.
+        return has_open_transaction(ctx, ignore_joined=False)
+    logger.warning("Run %s (%s) left a transaction open. Rolling it back and replacing the actor.", ctx.run_id, ctx.job)
+    # A canceled psycopg call still waits for the server, so `asyncio.timeout` would not end the wait.
+    rollbacks = [start_task(_roll_back(connection, thread)) for connection in connections]
+    try:
+        await asyncio.wait(rollbacks, timeout=ROLLBACK_TIMEOUT)
+    finally:
+        for rollback in rollbacks:
+            rollback.cancel()
+    return True
+
+
+def find_open_connections(actor: Actor) -> list[Any]:
+    """Return the connections in a transaction among the actor's attributes and their parts.
+
+    The application context is excluded, because other runs may be using its connections.
+    """
+    shared = {id(value) for value in _search(actor.app, depth=2)}
+    found = {id(value): value for value in _search(actor, depth=2)}
+    return [value for key, value in found.items() if key not in shared]
+
+
+def _search(value: object, *, depth: int) -> Iterator[object]:
+    if is_in_transaction(value):
+        yield value
+    elif depth > 0:
+        for part in _list_parts(value):
+            yield from _search(part, depth=depth - 1)
+
+
+def _list_parts(value: Any) -> list[object]:
+    """Return the items of a collection, or the attributes of any other object."""
+    kind = cast("type[object]", type(value))  # `isinstance` would make a lazy proxy load its target.
+    if issubclass(kind, dict):
+        return list(islice(value.values(), MAX_ITEMS))
+    if issubclass(kind, list | tuple):
+        return list(islice(value, MAX_ITEMS))
+    try:
+        state: Any = object.__getstate__(value)
+    except Exception:  # An empty slot falls back to the application's `__getattr__`.
+        return []
+    attributes, slots = state if type(state) is tuple else (state, None)
+    return [*(attributes or {}).values(), *(slots or {}).values()]
+
+
+async def _roll_back(connection: Any, thread: SerialExecutor | None) -> None:
+    try:
+        if not hasattr(connection, "rollback"):  # asyncpg
+            await connection.execute("ROLLBACK")
+        elif inspect.iscoroutinefunction(connection.rollback):
+            await connection.rollback()
+        else:
+            await _roll_back_in_thread(connection, thread)
+    except Exception as error:
+        logger.warning("Failed to roll back an actor's connection: %s", Failure.from_error(error).summary)
+
+
+async def _roll_back_in_thread(connection: Any, thread: SerialExecutor | None) -> None:
+    try:
+        await run_in_thread(connection.rollback, thread or CapacityLimiter(1), shield=False)
+    except sqlite3.ProgrammingError:  # An async hook has opened the connection, which binds it to this thread.
+        connection.rollback()
