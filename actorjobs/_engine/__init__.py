@@ -4,12 +4,13 @@ A run passes through the modules in this order:
 
 - `dispatch` accepts the run.
 - `fetcher` claims it.
-- `pool` assigns it to an actor, through its `mailbox`.
+- `pool` assigns it to an actor, through the `mailbox` of a `crew`.
 - `supervision` checks that actor's `instance`, and replaces it if necessary.
 - `executor` performs one attempt.
 - `attempt` holds that attempt's claim and context, and builds its settlement.
 - `handler_call` starts the handler's task, and applies timeouts and cancellation.
 - `invoke` calls the handler.
+- `rollback` ends the transactions that a failed handler has left on its actor.
 - `outcome` classifies the handler's error, if any.
 - `group_commit` records the settlement.
 - `events` publishes the settlement.
@@ -25,6 +26,9 @@ These features implement them:
 - `ContextFactory`: batches, journals, streams, and logs, in `_worker/context.py`.
 - `Runner`: process isolation, in `_isolation/parent/runner.py`. The default is in
   `invoke`.
+
+A pool also has extra actors, which `_worker/waits` fills with the runs that waiting
+handlers need.
 
 As a deliberate exception to this separation, the engine skips the notification for a
 run with dependencies, because the run is not due yet.

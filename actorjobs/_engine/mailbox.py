@@ -22,8 +22,8 @@ class Mailbox:
     """A queue of claims, to which an unusable actor can return the claim that it took.
 
     A returned claim goes to the next free actor. If it is returned again, it is *reserved*
-    for the next instance that starts, which needs no check. Otherwise, slow checks that
-    always fail could pass it around forever.
+    for the next instance that starts, which has just been checked. Otherwise, slow checks
+    of actors that expire could pass it around forever.
     """
 
     def __init__(self) -> None:

@@ -6,9 +6,8 @@ Every slot of every worker holds a handler that waits for a run in another queue
 `still` phase, none of those runs finishes. In the `busy` phase, each takes `--wait` seconds,
 and a backlog refills the slots.
 
-The reads of each phase are recorded, and then repeated one after another to measure their
-CPU time in this process and in PostgreSQL. That includes whatever else the fleet does in
-the meantime, so it is an upper bound.
+The reads of each phase are recorded, and then repeated while the fleet is paused, to measure
+their CPU time in this process and in PostgreSQL. Use an idle machine.
 
 All workers share one process, but each has its own connection pool.
 ACTORJOBS_TEST_POSTGRES_URL must point to a local server.
@@ -18,6 +17,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import logging
 import sys
 import time
 from collections.abc import Awaitable, Callable, Generator
@@ -27,14 +27,16 @@ from typing import Any, TypeAlias
 from unittest.mock import patch
 
 import actorjobs as aj
-from actorjobs._cli.worker.process import run_on_uvloop
+from actorjobs._cli.worker.process import freeze_gc, run_on_uvloop
+from actorjobs._runtime.internals import get_store
 from actorjobs._store.dependencies.handler_waits import HandlerWaits
+from actorjobs._tasks import run_in_new_loop
 from benchmarks.harness.command import parse, positive_float, positive_int
 from benchmarks.harness.servers import drop_database, missing, process, server_store
 from benchmarks.reporting import machine
 from benchmarks.systems import POSTGRESQL
 
-Read: TypeAlias = Callable[[], Awaitable[object]]
+Read: TypeAlias = Callable[[HandlerWaits], Awaitable[object]]
 
 
 @aj.job("child", queue="children")
@@ -51,9 +53,9 @@ def record_reads() -> Generator[list[Read]]:
     reads: list[Read] = []
 
     def record(method: Callable[..., Awaitable[object]]) -> Callable[..., Awaitable[object]]:
-        def call(*arguments: Any) -> Awaitable[object]:
-            reads.append(partial(method, *arguments))
-            return method(*arguments)
+        def call(store: HandlerWaits, *arguments: Any) -> Awaitable[object]:
+            reads.append(lambda other: method(other, *arguments))
+            return method(store, *arguments)
 
         return call
 
@@ -68,6 +70,17 @@ def read_cpu() -> tuple[float, float]:
     return time.process_time(), machine.cpu(worker=None, broker=None, database=process(POSTGRESQL)).database or 0.0
 
 
+async def repeat(reads: list[Read], url: str) -> list[float]:
+    """Return the CPU seconds that the reads take, as `read_cpu` lists them."""
+    async with aj.Runtime(store=url).client() as client:
+        waits = get_store(client).handler_waits
+        await waits.load()  # Prepare the statements.
+        before = read_cpu()
+        for read in reads:
+            await read(waits)
+        return [end - start for start, end in zip(before, read_cpu(), strict=True)]
+
+
 async def measure(phase: str, delays: list[float], args: argparse.Namespace) -> None:
     url = await server_store(POSTGRESQL)
     assert url is not None
@@ -79,14 +92,13 @@ async def measure(phase: str, delays: list[float], args: argparse.Namespace) -> 
         for _ in range(args.workers):
             queues = {"parents": args.handlers // args.workers, "children": 10}
             await stack.enter_async_context(aj.Runtime(**options, queues=queues))
+        freeze_gc()  # As `actorjobs worker` does.
         await asyncio.sleep(args.settle)
 
         with record_reads() as reads:
             await asyncio.sleep(args.seconds)
-        before = read_cpu()
-        for read in reads:
-            await read()
-        workers, database = ((end - start) / args.seconds for start, end in zip(before, read_cpu(), strict=True))
+        seconds = run_in_new_loop(partial(repeat, reads, url))  # This blocks the fleet's event loop.
+        workers, database = (used / args.seconds for used in seconds)
         print(
             f"{phase}: {len(reads) / args.seconds:.1f} reads per second use {workers + database:.1%} of a core "
             f"({workers:.1%} in the workers, {database:.1%} in PostgreSQL)"
@@ -110,6 +122,7 @@ def main() -> None:
     args = parse(parser)
     if reason := missing([POSTGRESQL]):
         sys.exit(reason)
+    logging.getLogger("actorjobs").setLevel(logging.ERROR)  # Every worker would warn that its slots are stuck.
     run_on_uvloop(measure_phases(args))
 
 

@@ -608,6 +608,19 @@ tests:
           - { labels: '{alertname="ActorjobsSlotsExhausted"}', value: 39 }
           - { labels: '{alertname="ActorjobsQueueStuck"}', value: 26 }
 
+  - name: a deadlock pages although its queue has free slots and finishes other runs
+    interval: 1m
+    input_series:
+      - { series: 'actorjobs_queue_oldest_age_seconds{actorjobs_wait_reason="deadlocked"}', values: 0+60x30 }
+      - { series: actorjobs_worker_slots_limit, values: 10x30 }
+      - { series: 'actorjobs_worker_slots{actorjobs_slot_state="busy"}', values: 1x30 }
+      - { series: actorjobs_attempt_duration_seconds_count, values: 0+20x30 }
+      - { series: actorjobs_queue_depth, values: 1x30 }
+    promql_expr_test:
+      - expr: sum by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1d]))
+        eval_time: 30m
+        exp_samples: [{ labels: '{alertname="ActorjobsQueueStuck"}', value: 20 }]
+
   - name: runs that keep expiring raise a ticket, unless the job also succeeds or is paused
     interval: 1m
     input_series:

@@ -91,6 +91,9 @@ class _Run(NamedTuple):
 
 _RUNS = select(*runs.c[_Run._fields]).where(among(runs.c.id))
 _RECORDED = select(*waits.c[_WaitKey._fields]).where(waits.c.state == WAITING_IN_HANDLER)
+_RECORDED_WITH_RUNS = _RECORDED.add_columns(*runs.c["namespace", "state", "attempt"]).join(
+    runs, runs.c.id == waits.c.run_id
+)
 _DURABLE_WAITS = select(waits).where(waits.c.state.in_([WAITING_FOR_RUN, WAITING_FOR_MESSAGE]))
 _MEMBERS = force_index(select(runs.c.id, runs.c.batch), runs, "actorjobs_runs_batch")
 _MEMBERS_BY_STATE = {state: _MEMBERS.where(runs.c.state == state.value) for state in LIVE}
@@ -124,9 +127,12 @@ class HandlerWaits(Repository):
 
     @reads
     def _find_stale(self, connection: Connection) -> list[HandlerWait]:
-        recorded = _fetch_recorded(connection)
-        found = _fetch_runs(self._context, connection, {wait.run_id for wait in recorded})
-        return [wait for wait in recorded if wait.run_id in found and not found[wait.run_id].is_running(wait.attempt)]
+        stale: list[HandlerWait] = []
+        for *key, namespace, state, attempt in connection.execute(_RECORDED_WITH_RUNS).all():
+            wait = _WaitKey(*key).to_wait()
+            if namespace == self._context.namespace and (state, attempt) != (RunState.RUNNING, wait.attempt):
+                stale.append(wait)
+        return stale
 
     @reads
     def has_waits(self, connection: Connection, run_ids: Collection[str]) -> bool:
@@ -152,18 +158,6 @@ class HandlerWaits(Repository):
         return reader.graph
 
 
-def _fetch_recorded(connection: Connection) -> list[HandlerWait]:
-    """Return the recorded waits of all namespaces."""
-    return [_WaitKey(*row).to_wait() for row in connection.execute(_RECORDED).all()]
-
-
-def _fetch_runs(context: StoreContext, connection: Connection, ids: Collection[str]) -> dict[str, _Run]:
-    """Return the runs of this namespace that have these IDs, unless their due times are corrupt."""
-    rows = [row for page in batched(sorted(ids), MAX_LIST_SIZE) for row in connection.execute(_RUNS, {"ids": page})]
-    found = (_Run._make(row) for row in rows if row.available_at is not None)
-    return {run.id: run for run in found if run.namespace == context.namespace}
-
-
 class _GraphReader:
     """One read of a `WaitGraph`."""
 
@@ -182,7 +176,7 @@ class _GraphReader:
             self._add_wait(wait)
 
     def add_recorded_waits(self, except_owner: str | None) -> None:
-        recorded = _fetch_recorded(self._connection)
+        recorded = [_WaitKey(*row).to_wait() for row in self._connection.execute(_RECORDED).all()]
         self._fetch(*((wait.run_id, wait.awaited_id) for wait in recorded))
         for wait in recorded:
             run = self._runs.get(wait.run_id)
@@ -198,7 +192,12 @@ class _GraphReader:
     def _fetch(self, *groups: Iterable[str]) -> None:
         ids = set[str]().union(*groups) - self._fetched
         self._fetched |= ids
-        self._runs |= _fetch_runs(self._context, self._connection, ids)
+        for page in batched(sorted(ids), MAX_LIST_SIZE):
+            for row in self._connection.execute(_RUNS, {"ids": page}).all():
+                run = _Run._make(row)
+                is_corrupt = not isinstance(run.available_at, datetime)
+                if run.namespace == self._context.namespace and not is_corrupt:
+                    self._runs[run.id] = run
 
     def _name(self, run: _Run) -> None:
         self.graph.labels[run.id] = f"run {run.id} ({run.job})"
