@@ -97,11 +97,11 @@ class Dispatches:
         if envelope.tenant == "blocked":
             raise PolicyDenied("Denied.")
 
-    async def enqueue_dispatch(self, envelope: Envelope) -> Accepted:
+    async def enqueue_dispatch(self, envelope: Envelope, _on_send: object) -> Accepted:
         [result] = self.insert_in_sync([envelope], "group commit")
         return result
 
-    async def insert_all(self, envelopes: Sequence[Envelope], tx: object) -> list[Accepted]:
+    async def insert_all(self, envelopes: Sequence[Envelope], tx: object, _on_send: object) -> list[Accepted]:
         return self.insert_in_sync(envelopes, tx)
 
     def insert_in_sync(self, envelopes: Sequence[Envelope], tx: object) -> list[Accepted]:

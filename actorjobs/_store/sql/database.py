@@ -138,6 +138,7 @@ class Database(ABC):
     errors: ErrorCodes
     in_flight = 0
     """The number of transactions in flight."""
+    completed_writes = 0
     has_autocommit = False
     """Whether `WriteKind.ONE_WRITE` autocommits, so that a blocked event loop holds no lock."""
 
@@ -162,22 +163,27 @@ class Database(ABC):
             StorePermissionDenied: The database user lacks a privilege.
             StoreUnavailable: Any other database error occurred. A retry may succeed.
         """
-        return self._run_write(work, kind, throttled=throttled)
+        return self._write_and_count(work, kind, throttled=throttled)
 
     def write_text(self, work: Callable[[TextConnection], T]) -> Coroutine[Any, Any, T]:
         """Run a transaction of `text()` statements, as `write` does."""
-        return self._run_write(work, WriteKind.TEXT)
+        return self._write_and_count(work, WriteKind.TEXT)
 
     def write_statement(self, work: Callable[[LookupConnection], T]) -> Coroutine[Any, Any, T]:
         """Run a single `text()` statement, which may autocommit, as `write` does.
 
         If the statement skips rows, lookups of those rows may follow.
         """
-        return self._run_write(work, WriteKind.STATEMENT)
+        return self._write_and_count(work, WriteKind.STATEMENT)
+
+    async def _write_and_count(self, work: Callable[[Any], T], kind: WriteKind, *, throttled: bool = False) -> T:
+        result = await self._run_write(work, kind, throttled=throttled)
+        self.completed_writes += 1
+        return result
 
     @abstractmethod
     async def _run_write(self, work: Callable[[Any], T], kind: WriteKind, *, throttled: bool = False) -> T:
-        """Implement the three methods above, which declare the connection for each `kind`.
+        """Implement the three public methods above, which declare the connection for each `kind`.
 
         Tests replace this method to intercept every write.
         """

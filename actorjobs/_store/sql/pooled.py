@@ -103,9 +103,12 @@ class PooledDatabase(Database):
         for_application: Callable[[], Engine],
         credentials: CredentialSource | None,
         connect_timeout_seconds: float,
-        timeout_seconds: float | None = None,
+        timeout_seconds: float,
     ) -> None:
-        """Wrap `engine`. `for_application` creates the application's own engine."""
+        """Wrap `engine`. `for_application` creates the application's own engine.
+
+        `timeout_seconds` is the limit on a statement or, with `has_timeout`, on a transaction.
+        """
         self.url = url
         self._engine: Any = engine
         self._for_application = for_application
@@ -145,7 +148,7 @@ class PooledDatabase(Database):
         return self._async_engine
 
     async def _run_transaction(
-        self, connected: Connected[C], work: Callable[[C], T], *, throttled: bool, has_timeout: bool = True
+        self, connected: Connected[C], work: Callable[[C], T], *, throttled: bool, has_timeout: bool = False
     ) -> T:
         def perform() -> T:
             with suppress_instrumentation(), connected() as connection:
@@ -257,7 +260,7 @@ class PooledDatabase(Database):
         if not isinstance(error, PoolTimeout):
             # After a failover, the server may be read-only or lack the prepared statements.
             self._replace_connections()
-        translated = unavailable_error(error, self)
+        translated = unavailable_error(_explain_timeout(error, self._timeout_seconds), self)
         has_response = isinstance(error, DBAPIError) and not error.connection_invalidated
         translated.may_have_committed = not has_response and not isinstance(error, PoolTimeout)
         return translated
@@ -311,7 +314,7 @@ class PooledDatabase(Database):
         except InvalidOption:
             raise
         except Exception as error:
-            raise unavailable_error(error, self) from error
+            raise unavailable_error(_explain_timeout(error, self._connect_timeout_seconds), self) from error
 
     def _check_topology(self, dbapi_connection: Any, connect: Callable[[], Any]) -> None:
         """Raise `InvalidOption` if the server, its cluster, or a proxy is unsupported."""
@@ -333,6 +336,16 @@ class PooledDatabase(Database):
         if self._async_engine is not None:
             await self._async_engine.dispose()
         await greenlet_spawn(self._engine.dispose)
+
+
+def _explain_timeout(error: Exception, seconds: float) -> Exception:
+    """Replace asyncio's `TimeoutError`, which has no message, and return any other error."""
+    if not isinstance(error, TimeoutError) or error.args:
+        return error
+    return TimeoutError(
+        f"No response within {seconds:g} s. The likely cause is a lock, or a database that is frozen, overloaded, "
+        "or unreachable."
+    )
 
 
 def _record_connect_time(_connection: Any, record: Any) -> None:

@@ -210,11 +210,11 @@ async def test_store_that_recovers_after_each_try_rejects_nothing(
     tries = 0
     enqueue = GroupCommitWriter.enqueue_dispatch
 
-    async def enqueue_eventually(writer: GroupCommitWriter, envelope: aj.Envelope) -> aj.types.Accepted:
+    async def enqueue_eventually(writer: GroupCommitWriter, *arguments: Any) -> aj.types.Accepted:
         nonlocal tries
         tries += 1
         if tries > recorder.MAX_TRIES:
-            return await enqueue(writer, envelope)
+            return await enqueue(writer, *arguments)
         if fault == "slow":
             await asyncio.Event().wait()
         raise aj.StoreUnavailable("The store is down.")

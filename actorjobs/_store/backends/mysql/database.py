@@ -163,7 +163,7 @@ class MysqlDatabase(PooledDatabase):
         In either mode, each statement sees the latest commits. An idle worker stays in
         the autocommit mode of its heartbeat, which needs no rollback.
         """
-        return await self._run_transaction(self._engine.connect, work, throttled=throttled)
+        return await self._run_transaction(self._engine.connect, work, throttled=throttled, has_timeout=True)
 
     @contextmanager
     def _begin(self, *, autocommit: bool, may_restart: bool = False) -> Generator[Connection]:

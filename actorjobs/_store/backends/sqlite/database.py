@@ -229,15 +229,17 @@ class SqliteDatabase(Database):
         if self._inline:
             return _call_without_fork(call)
         try:
-            future = asyncio.get_running_loop().run_in_executor(executor, _call_without_fork, call)
+            submitted = executor.submit(_call_without_fork, call)
         except RuntimeError:
             raise StoreUnavailable(f"The store at {self.redacted_url} is closed.") from None
+        future = asyncio.wrap_future(submitted)
         self.in_flight += 1
         try:
             await asyncio.wait([future])  # After a cancellation, Python 3.14's `shield` would log an error.
             return future.result()
         except asyncio.CancelledError:
-            await _wait_until_done(future)
+            if not submitted.cancel():  # It has already started.
+                await _wait_until_done(future)
             raise
         finally:
             self.in_flight -= 1

@@ -1,0 +1,106 @@
+"""The deadline that ends a dispatch when the store has stalled.
+
+The time counts from the call or from the store's latest progress, whichever is later, so a
+long queue never expires while it is moving. `InsertProgress` decides which writes count.
+
+All dispatches share one timer, which stops when none is waiting. Time is measured by counting
+that timer's ticks rather than by reading a clock. A blocked event loop or a suspended process
+cannot receive the store's response, so its pause counts as a single tick, however long it is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Generator
+from contextlib import contextmanager
+from contextvars import Context
+from dataclasses import dataclass
+
+from actorjobs._store.engine.insert_progress import InsertProgress
+from actorjobs._tasks import Cancellation
+from actorjobs.errors import StoreUnavailable
+
+STALL_SECONDS = 20.0
+TICK_SECONDS = 0.5
+
+
+@dataclass(slots=True)
+class PendingDispatch:
+    """What is known about a dispatch that has no result yet."""
+
+    may_have_committed: bool = False
+
+    def mark_sent(self) -> None:
+        self.may_have_committed = True
+
+
+class DispatchDeadline:
+    """The deadline of every dispatch that is waiting for one store."""
+
+    def __init__(self, progress: InsertProgress, *, redacted_url: str, dispatch_timeout: float) -> None:
+        self._progress = progress
+        self._redacted_url = redacted_url
+        self._seconds = max(STALL_SECONDS, dispatch_timeout)
+        self._waiting: dict[Cancellation, float] = {}
+        """The value of `_now` at each call, oldest first."""
+        self._now = 0.0
+        """The total duration of all ticks."""
+        self._progressed_at = 0.0
+        self._is_ticking = False
+
+    @contextmanager
+    def enforce(self) -> Generator[PendingDispatch]:
+        """Cancel the block at the deadline, just as its caller could.
+
+        The block must keep the yielded object up to date, and must not send the dispatch
+        once it has been canceled.
+
+        Raises:
+            StoreUnavailable: The deadline has passed.
+        """
+        task = asyncio.current_task()
+        assert task is not None
+        cancellation = Cancellation(task)
+        self._waiting[cancellation] = self._now
+        if not self._is_ticking:
+            self._schedule_tick()
+        pending = PendingDispatch()
+        try:
+            yield pending
+        except asyncio.CancelledError:
+            if cancellation.withdraw():
+                raise self._build_error(pending) from None
+            raise
+        finally:
+            cancellation.withdraw()  # The block may have failed while it was handling the cancellation.
+            del self._waiting[cancellation]
+
+    def _schedule_tick(self) -> None:
+        self._is_ticking = True
+        # Use an empty context, because the timer outlives the dispatch that starts it.
+        asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick, context=Context())
+
+    def _tick(self) -> None:
+        self._is_ticking = False
+        if self._progress.poll():
+            self._progressed_at = self._now
+        # Calls and progress are dated to the tick before them, so this tick does not count yet.
+        cutoff = self._now - self._seconds - self._progress.allowance_seconds
+        self._now += TICK_SECONDS
+        for cancellation, called_at in self._waiting.items():
+            if max(called_at, self._progressed_at) > cutoff:
+                break
+            cancellation.force()
+        if self._waiting:
+            self._schedule_tick()
+
+    def _build_error(self, pending: PendingDispatch) -> StoreUnavailable:
+        message = (
+            f"The store at {self._redacted_url} has accepted no dispatch for {self._seconds:g} s. The likely cause "
+            "is a lock, as during a migration or a VACUUM, or a database that is frozen, overloaded, or unreachable."
+        )
+        if self._progress.last_error is not None:
+            message += f" Last error: {self._progress.last_error}"
+        error = StoreUnavailable(message)
+        error.may_have_committed = pending.may_have_committed
+        return error
