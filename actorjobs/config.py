@@ -142,7 +142,8 @@ class Settings(BaseSettings):
     """The time for which a dispatch is retried while the database is unavailable, up to 3,600 seconds.
 
     Retries never create a duplicate. They do not apply to batches, with `tx=`, or
-    inside Django's `atomic()`.
+    inside Django's `atomic()`. If the database is locked or frozen, a dispatch fails
+    after this time without progress, but not before 20 seconds.
     """
     count_lost_attempts: bool = True
     """Whether to delay, and eventually dead-letter, a run that keeps losing its worker.

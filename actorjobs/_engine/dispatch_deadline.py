@@ -17,6 +17,7 @@ from contextvars import Context
 from dataclasses import dataclass
 
 from actorjobs._store.engine.insert_progress import InsertProgress
+from actorjobs._store.sql.database import STALL_CAUSE
 from actorjobs._tasks import Cancellation
 from actorjobs.errors import StoreUnavailable
 
@@ -95,10 +96,7 @@ class DispatchDeadline:
             self._schedule_tick()
 
     def _build_error(self, pending: PendingDispatch) -> StoreUnavailable:
-        message = (
-            f"The store at {self._redacted_url} has accepted no dispatch for {self._seconds:g} s. The likely cause "
-            "is a lock, as during a migration or a VACUUM, or a database that is frozen, overloaded, or unreachable."
-        )
+        message = f"The store at {self._redacted_url} has accepted no dispatch for {self._seconds:g} s. {STALL_CAUSE}"
         if self._progress.last_error is not None:
             message += f" Last error: {self._progress.last_error}"
         error = StoreUnavailable(message)

@@ -205,7 +205,8 @@ class Runtime(DispatchMixin, Dispatcher):
                 finish (`"continue"`) if the lease cannot be renewed. A job's own option
                 takes precedence.
             dispatch_timeout: The seconds for which a dispatch is retried while the
-                database is unavailable.
+                database is unavailable. A value above 20 also extends the wait for a
+                locked or frozen database.
             tracer_provider: The OpenTelemetry tracer provider. Defaults to the global
                 provider.
             clock: The source of time. Defaults to `SystemClock`. Tests can pass a

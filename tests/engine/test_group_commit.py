@@ -51,7 +51,7 @@ class Table:
         self.may_commit = asyncio.Event()
         self.may_commit.set()
 
-    async def __call__(self, items: Sequence[Any], **_options: object) -> Any:
+    async def __call__(self, items: Sequence[Any], *_arguments: object, **_options: object) -> Any:
         self.groups.append(list(items))
         await self.may_commit.wait()
         if not self.responses:

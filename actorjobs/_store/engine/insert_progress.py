@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.new_rows import NewRows
-from actorjobs.errors import StoreUnavailable
+from actorjobs.errors import ActorJobsError, StoreUnavailable
 
 C = TypeVar("C")
 T = TypeVar("T")
@@ -65,11 +65,14 @@ class InsertProgress:
         finally:
             self._allowances.remove(seconds)
 
-    async def track(self, write: Callable[[Callable[[C], T]], Awaitable[T]], work: Callable[[C], T]) -> T:
-        """Await `write(work)`, and record it as an insert."""
+    async def track(
+        self, write: Callable[[Callable[[C], T]], Awaitable[T]], work: Callable[[C], T], on_send: Callable[[], None]
+    ) -> T:
+        """Await `write(work)` and record it as an insert. Call `on_send` just before `work`."""
         token = object()
 
         def execute(connection: C) -> T:
+            on_send()
             self._executing.add(token)
             return work(connection)
 
@@ -78,7 +81,7 @@ class InsertProgress:
         except StoreUnavailable as error:
             self.last_error = str(error)
             raise
-        except Exception:
+        except ActorJobsError:
             self._record_completion()
             raise
         finally:

@@ -46,6 +46,7 @@ Atomic: TypeAlias = Callable[[], AbstractContextManager[Any]]
 """A function that opens a transaction, or a savepoint if a transaction is already open."""
 
 TIMEOUT_SECONDS = 10.0
+STALL_CAUSE = "The likely cause is a lock, or a database that is frozen, overloaded, or unreachable."
 
 
 class WriteKind(Enum):
@@ -121,7 +122,8 @@ class TransactionLimiter:
         requested_at = time.monotonic()
         async with self._semaphore:
             if time.monotonic() - max(requested_at, self._last_success_at) > TIMEOUT_SECONDS:
-                raise StoreUnavailable(self._last_error or f"The store has not responded for {TIMEOUT_SECONDS:g} s.")
+                message = f"The store has not responded for {TIMEOUT_SECONDS:g} s. {STALL_CAUSE}"
+                raise StoreUnavailable(self._last_error or message)
             try:
                 result = await transact(work, throttled=True)
             except StoreUnavailable as error:
@@ -151,6 +153,8 @@ class Database(ABC):
         self, work: Callable[[Connection], T], *, kind: SqlAlchemyKind = WriteKind.GENERAL, throttled: bool = False
     ) -> Coroutine[Any, Any, T]:
         """Run `work` in a transaction and commit it, retrying on deadlock.
+
+        `work` starts once it has a connection, unless the caller has been canceled by then.
 
         Args:
             work: The body of the transaction.

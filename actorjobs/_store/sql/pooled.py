@@ -21,7 +21,14 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from actorjobs._compat.databases import get_transport
 from actorjobs._model.transaction import STORE_CONNECTION
 from actorjobs._store.sql.credentials import CREDENTIAL_OPTIONS, CredentialSource
-from actorjobs._store.sql.database import Database, LockTimeout, permission_denied, unavailable_error, value_rejected
+from actorjobs._store.sql.database import (
+    STALL_CAUSE,
+    Database,
+    LockTimeout,
+    permission_denied,
+    unavailable_error,
+    value_rejected,
+)
 from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs._support import platform
 from actorjobs.errors import ActorJobsError, InvalidOption
@@ -342,10 +349,7 @@ def _explain_timeout(error: Exception, seconds: float) -> Exception:
     """Replace asyncio's `TimeoutError`, which has no message, and return any other error."""
     if not isinstance(error, TimeoutError) or error.args:
         return error
-    return TimeoutError(
-        f"No response within {seconds:g} s. The likely cause is a lock, or a database that is frozen, overloaded, "
-        "or unreachable."
-    )
+    return TimeoutError(f"No response within {seconds:g} s. {STALL_CAUSE}")
 
 
 def _record_connect_time(_connection: Any, record: Any) -> None:

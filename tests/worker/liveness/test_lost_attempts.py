@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -39,9 +38,9 @@ def lose_insert_responses(monkeypatch: pytest.MonkeyPatch, count: float) -> None
     """Commit every insert, but lose the first `count` responses."""
     insert = Dispatches.insert
 
-    async def unreliable(self: Dispatches, envelopes: Sequence[aj.Envelope]) -> Any:
+    async def unreliable(self: Dispatches, *arguments: Any) -> Any:
         nonlocal count
-        results = await insert(self, envelopes)
+        results = await insert(self, *arguments)
         count -= 1
         if count >= 0:
             raise lost_response()

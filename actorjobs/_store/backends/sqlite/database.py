@@ -187,7 +187,18 @@ class SqliteDatabase(Database):
         return self._async_engine
 
     async def _run_write(self, work: Callable[[Connection], T], kind: WriteKind, *, throttled: bool = False) -> T:
-        return await self._run_in_thread(self._writer, partial(self._write, work))
+        is_canceled = False
+
+        def cancel() -> None:
+            nonlocal is_canceled
+            is_canceled = True
+
+        def work_unless_canceled(connection: Connection) -> T:
+            if is_canceled:
+                raise StoreUnavailable("The write was canceled while it was waiting for the lock.")
+            return work(connection)
+
+        return await self._run_in_thread(self._writer, partial(self._write, work_unless_canceled), on_cancel=cancel)
 
     def _write(self, work: Callable[[Connection], T]) -> T:
         def with_signal(connection: Connection) -> tuple[T, bytes | None]:
@@ -225,7 +236,9 @@ class SqliteDatabase(Database):
                 ) from None
             raise unavailable_error(error, self) from error
 
-    async def _run_in_thread(self, executor: ThreadPoolExecutor, call: Callable[[], T]) -> T:
+    async def _run_in_thread(
+        self, executor: ThreadPoolExecutor, call: Callable[[], T], on_cancel: Callable[[], None] = lambda: None
+    ) -> T:
         if self._inline:
             return _call_without_fork(call)
         try:
@@ -238,6 +251,7 @@ class SqliteDatabase(Database):
             await asyncio.wait([future])  # After a cancellation, Python 3.14's `shield` would log an error.
             return future.result()
         except asyncio.CancelledError:
+            on_cancel()
             if not submitted.cancel():  # It has already started.
                 await _wait_until_done(future)
             raise
