@@ -80,13 +80,14 @@ async def test_store_reports_the_size_and_the_outcome_of_its_inserts(
 
     monkeypatch.setattr(SqliteDialect, "add_runs", add_and_record)
     monkeypatch.setattr(insert_progress, "MIN_RUNS_PER_SECOND", 1)
+    monkeypatch.setattr(SqliteDialect, "max_insert_size", 2)
     runtime = make_runtime(note)
     async with runtime.client():
         store = get_store(runtime)
         progress = store.dispatches.progress
         await store.dispatches.insert([note.envelope(number) for number in range(2)])
         await store.dispatches.insert_all([note.envelope(number) for number in range(3)])
-        assert (allowances, progress.poll(), progress.poll()) == ([2, 3], True, False)
+        assert (allowances, progress.poll(), progress.poll()) == ([2, 3, 3], True, False)
         await store.dispatches.probe()  # Any other write
         assert progress.poll()
 
