@@ -293,7 +293,7 @@ async def test_closed_store_raises_unavailable(store: Store) -> None:
             await call
 
 
-async def test_canceled_insert_is_atomic(store: Store, sqlite_url: str) -> None:
+async def test_insert_that_is_canceled_while_it_waits_for_the_lock_is_skipped(store: Store, sqlite_url: str) -> None:
     sent = envelope()
     with closing(other_writer(sqlite_url)) as writer:
         waiting = asyncio.create_task(store.dispatches.insert([sent]))
@@ -302,9 +302,8 @@ async def test_canceled_insert_is_atomic(store: Store, sqlite_url: str) -> None:
         asyncio.get_running_loop().call_later(0.1, writer.execute, "COMMIT")
         with pytest.raises(asyncio.CancelledError):
             await waiting
-    # The insert was in flight, so it completed before the cancellation propagated.
-    assert (await store.runs.get(sent.id)).id == sent.id
-    await insert_runs(store, envelope())
+    [accepted] = await store.dispatches.insert([sent])
+    assert accepted == Accepted(run_id=sent.id, existing=False)
 
 
 async def test_failure_of_a_canceled_transaction_is_not_logged(store: Store, caplog: pytest.LogCaptureFixture) -> None:
