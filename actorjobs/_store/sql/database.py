@@ -46,6 +46,7 @@ Atomic: TypeAlias = Callable[[], AbstractContextManager[Any]]
 """A function that opens a transaction, or a savepoint if a transaction is already open."""
 
 TIMEOUT_SECONDS = 10.0
+STALL_CAUSE = "The likely cause is a lock, or a database that is frozen, overloaded, or unreachable."
 
 
 class WriteKind(Enum):
@@ -121,7 +122,8 @@ class TransactionLimiter:
         requested_at = time.monotonic()
         async with self._semaphore:
             if time.monotonic() - max(requested_at, self._last_success_at) > TIMEOUT_SECONDS:
-                raise StoreUnavailable(self._last_error or f"The store has not responded for {TIMEOUT_SECONDS:g} s.")
+                message = f"The store has not responded for {TIMEOUT_SECONDS:g} s. {STALL_CAUSE}"
+                raise StoreUnavailable(self._last_error or message)
             try:
                 result = await transact(work, throttled=True)
             except StoreUnavailable as error:
@@ -138,6 +140,7 @@ class Database(ABC):
     errors: ErrorCodes
     in_flight = 0
     """The number of transactions in flight."""
+    completed_writes = 0
     has_autocommit = False
     """Whether `WriteKind.ONE_WRITE` autocommits, so that a blocked event loop holds no lock."""
 
@@ -151,6 +154,8 @@ class Database(ABC):
     ) -> Coroutine[Any, Any, T]:
         """Run `work` in a transaction and commit it, retrying on deadlock.
 
+        `work` starts once it has a connection, unless the caller has been canceled by then.
+
         Args:
             work: The body of the transaction.
             kind: A promise about what `work` executes.
@@ -162,22 +167,27 @@ class Database(ABC):
             StorePermissionDenied: The database user lacks a privilege.
             StoreUnavailable: Any other database error occurred. A retry may succeed.
         """
-        return self._run_write(work, kind, throttled=throttled)
+        return self._write_and_count(work, kind, throttled=throttled)
 
     def write_text(self, work: Callable[[TextConnection], T]) -> Coroutine[Any, Any, T]:
         """Run a transaction of `text()` statements, as `write` does."""
-        return self._run_write(work, WriteKind.TEXT)
+        return self._write_and_count(work, WriteKind.TEXT)
 
     def write_statement(self, work: Callable[[LookupConnection], T]) -> Coroutine[Any, Any, T]:
         """Run a single `text()` statement, which may autocommit, as `write` does.
 
         If the statement skips rows, lookups of those rows may follow.
         """
-        return self._run_write(work, WriteKind.STATEMENT)
+        return self._write_and_count(work, WriteKind.STATEMENT)
+
+    async def _write_and_count(self, work: Callable[[Any], T], kind: WriteKind, *, throttled: bool = False) -> T:
+        result = await self._run_write(work, kind, throttled=throttled)
+        self.completed_writes += 1
+        return result
 
     @abstractmethod
     async def _run_write(self, work: Callable[[Any], T], kind: WriteKind, *, throttled: bool = False) -> T:
-        """Implement the three methods above, which declare the connection for each `kind`.
+        """Implement the three public methods above, which declare the connection for each `kind`.
 
         Tests replace this method to intercept every write.
         """

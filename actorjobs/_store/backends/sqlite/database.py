@@ -187,7 +187,18 @@ class SqliteDatabase(Database):
         return self._async_engine
 
     async def _run_write(self, work: Callable[[Connection], T], kind: WriteKind, *, throttled: bool = False) -> T:
-        return await self._run_in_thread(self._writer, partial(self._write, work))
+        is_canceled = False
+
+        def cancel() -> None:
+            nonlocal is_canceled
+            is_canceled = True
+
+        def work_unless_canceled(connection: Connection) -> T:
+            if is_canceled:
+                raise StoreUnavailable("The write was canceled while it was waiting for the lock.")
+            return work(connection)
+
+        return await self._run_in_thread(self._writer, partial(self._write, work_unless_canceled), on_cancel=cancel)
 
     def _write(self, work: Callable[[Connection], T]) -> T:
         def with_signal(connection: Connection) -> tuple[T, bytes | None]:
@@ -225,19 +236,24 @@ class SqliteDatabase(Database):
                 ) from None
             raise unavailable_error(error, self) from error
 
-    async def _run_in_thread(self, executor: ThreadPoolExecutor, call: Callable[[], T]) -> T:
+    async def _run_in_thread(
+        self, executor: ThreadPoolExecutor, call: Callable[[], T], on_cancel: Callable[[], None] = lambda: None
+    ) -> T:
         if self._inline:
             return _call_without_fork(call)
         try:
-            future = asyncio.get_running_loop().run_in_executor(executor, _call_without_fork, call)
+            submitted = executor.submit(_call_without_fork, call)
         except RuntimeError:
             raise StoreUnavailable(f"The store at {self.redacted_url} is closed.") from None
+        future = asyncio.wrap_future(submitted)
         self.in_flight += 1
         try:
             await asyncio.wait([future])  # After a cancellation, Python 3.14's `shield` would log an error.
             return future.result()
         except asyncio.CancelledError:
-            await _wait_until_done(future)
+            on_cancel()
+            if not submitted.cancel():  # It has already started.
+                await _wait_until_done(future)
             raise
         finally:
             self.in_flight -= 1
