@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from datetime import datetime
 from itertools import groupby
 from typing import Any, Final, cast
@@ -150,6 +150,13 @@ class Batches:
         yield batch
         await self._seal(batch.id)
 
+    @contextmanager
+    def _enforce_deadline(self) -> Generator[None]:
+        """Apply the deadline of a dispatch to a write of a batch, which may commit at any moment."""
+        with self._pipeline.enforce_deadline() as pending:
+            pending.mark_sent()
+            yield
+
     async def _restore_version(self, handler: JobContext[Any], name: str, callback: Envelope) -> Envelope:
         """Return a callback as an earlier attempt declared it, because it identifies the batch.
 
@@ -175,7 +182,8 @@ class Batches:
     ) -> str:
         parent = None if outer is None else outer.id
         try:
-            return await self._store.batches.open(new_batch_id, name, parent=parent, tenant=tenant, key=key)
+            with self._enforce_deadline():
+                return await self._store.batches.open(new_batch_id, name, parent=parent, tenant=tenant, key=key)
         except RunStateConflict:  # The outer batch has finished.
             if outer is None or outer._enter_next is None or not await outer._enter_next():
                 raise
@@ -223,7 +231,8 @@ class Batches:
 
         async def commit(envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
             by_kind = groupby(envelopes, lambda envelope: parse_callback_kind(envelope.batch or ""))
-            await self._store.batches.set_callbacks(batch_id, {kind: list(group) for kind, group in by_kind})
+            with self._enforce_deadline():
+                await self._store.batches.set_callbacks(batch_id, {kind: list(group) for kind, group in by_kind})
             return [Accepted(run_id=envelope.id, existing=False) for envelope in envelopes]
 
         def bind(envelope: Envelope, kind: str) -> Envelope:
@@ -261,7 +270,8 @@ class Batches:
         return await self.get(batch_id)
 
     async def _seal(self, batch_id: str) -> None:
-        await self._store.batches.seal(batch_id)
+        with self._enforce_deadline():
+            await self._store.batches.seal(batch_id)
         self._resolver.schedule_check(batch_ids=[batch_id])
 
     async def get(self, batch_id: str) -> BatchInfo:

@@ -2,7 +2,7 @@
 
 A run passes through the modules in this order:
 
-- `dispatch` accepts the run.
+- `dispatch` accepts the run, and `dispatch_group` inserts it within the `dispatch_deadline`.
 - `fetcher` claims it.
 - `pool` assigns it to an actor, through the `mailbox` of a `crew`.
 - `supervision` checks that actor's `instance`, and replaces it if necessary.

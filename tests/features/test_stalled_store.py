@@ -123,3 +123,23 @@ async def test_timeout_of_the_driver_gives_the_time_and_the_likely_cause(postgre
 
         with pytest.raises(aj.StoreUnavailable, match=r"No response within 30 s\. The likely cause is a lock"):
             await database.write(time_out)
+
+
+@pytest.mark.parametrize("stage", ["open", "seal"])
+async def test_batch_fails_while_the_database_is_frozen(
+    postgres_url: str, monkeypatch: pytest.MonkeyPatch, stage: str
+) -> None:
+    def freeze_at(current_stage: str) -> None:
+        if current_stage == stage:
+            monkeypatch.setattr(runtime._session.pipeline._deadline, "_seconds", 0.05)
+            proxy.black_hole()
+
+    async def fill() -> None:
+        freeze_at("open")
+        async with runtime.batch("stalled"):
+            freeze_at("seal")
+
+    async with Proxy(postgres_url) as proxy, aj.Runtime(store=proxy.url, jobs=[note]).client() as runtime:
+        with pytest.raises(aj.StoreUnavailable, match="accepted no dispatch"):
+            await fill()
+        proxy.heal()
