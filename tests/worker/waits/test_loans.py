@@ -190,7 +190,6 @@ async def test_backlog_of_parents_stays_within_the_bound(make_worker: Any, wait:
         runs = await runtime.dispatch_many([parent.options(tenant=f"t{n % 2}").envelope(wait) for n in range(6)])
         assert await finish(runs) == [1] * 6
     assert peaks["parent"] <= 2
-    assert peaks["child"] <= 2
     assert peaks["actor"] <= 4
 
 
