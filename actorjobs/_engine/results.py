@@ -7,8 +7,8 @@ import time
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 
-from actorjobs._engine.attempt import current_occupant
 from actorjobs._engine.events import TERMINAL_EVENTS, Subscriber
+from actorjobs._engine.occupant import current_occupant
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Observation, RunState

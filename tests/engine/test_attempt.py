@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 
-from actorjobs._engine.attempt import RunningAttempt, Slot, SlotLoan
+from actorjobs._engine.attempt import RunningAttempt, Slot
 from actorjobs._engine.handler_call import CallState, Location
+from actorjobs._engine.occupant import SlotLoan
 from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.handler.context import Signal
 from actorjobs._model.claims import Settlement

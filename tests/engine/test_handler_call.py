@@ -10,8 +10,8 @@ from typing import Any
 import anyio
 import pytest
 
-from actorjobs._engine.attempt import SlotLoan
 from actorjobs._engine.handler_call import CallState, HandlerCall, Location
+from actorjobs._engine.occupant import SlotLoan
 from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.handler.context import Signal, check_result_wanted
 from actorjobs._model.lifecycle import AttemptResult

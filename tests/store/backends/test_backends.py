@@ -40,6 +40,9 @@ ALLOWED = {
     "_store/backends/registry.py": {directory.name for directory in DIRECTORIES},
     # The public API names the drivers whose raw connections `tx=` accepts.
     "_model/transaction.py": {"asyncpg", "psycopg"},
+    # An actor can hold a connection of any driver, whichever database the store uses.
+    "_jobs/handler/transactions.py": {"aiosqlite", "asyncmy", "asyncpg", "psycopg", "sqlite3"},
+    "_engine/rollback.py": {"sqlite3"},
     # Django's settings hold a path for this vendor, and a host and a user for all others.
     "integrations/django/_database.py": {"postgresql", "sqlite"},
 }

@@ -50,6 +50,7 @@ async def test_warning_shows_where_the_handler_is_blocked(
 ) -> None:
     monkeypatch.setattr(stuck_handlers, "CHECK_INTERVAL", 0.05)
     monkeypatch.setattr(stuck_handlers, "LONG_SECONDS", 3600)
+    monkeypatch.setattr("actorjobs._support.threads.MIN_THREAD_WAIT_SECONDS", 0)
     may_return.clear()
     async with make_runtime(job, queues={"default": 1}):
         try:
