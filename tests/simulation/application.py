@@ -19,10 +19,12 @@ from actorjobs.integrations.fastapi import Dependencies
 from tests.simulation.databases import Row, commit
 from tests.simulation.features import (
     ATTEMPTS,
+    AWAITED,
     BACKOFF,
     BUDGET,
     CALLBACK,
     CENTS,
+    CHILD_DELAY,
     DEADLINE,
     EXPIRY,
     LATENCY,
@@ -30,6 +32,7 @@ from tests.simulation.features import (
     ORDERS,
     PIECES,
     RATE_PERIOD,
+    REMOTE_QUEUE,
     SAGAS,
     SLEEP,
     SNOOZE,
@@ -127,7 +130,8 @@ class Release:
         }
         if self._upcasts:
             options |= {"version": self.version, "upcast": self._upcast}
-        handler = self._plain_handlers(name).get(name) or self._durable_handlers(name).get(name) or self._default(name)
+        handlers = self._durable_handlers(name) | self._plain_handlers(name) | self._waiting_handlers(name)
+        handler = handlers.get(name) or self._default(name)
         options |= self._mixins(name) | self._options(name)
         return aj.job(name, **options | self._change_limits(name, options.get("limits")))(handler)
 
@@ -184,6 +188,7 @@ class Release:
             "deadline": {"deadline": DEADLINE},
             "order": {"messages": {"approved": None}},
             "pack": {"retention": BACKOFF},
+            "remote": {"queue": REMOTE_QUEUE},
         }.get(name, {})
 
     def _default(self, name: str) -> Callable[..., Any]:
@@ -264,6 +269,28 @@ class Release:
         if name in ("completed", "checkpointed"):
             handlers[name] = aj.inject(dependencies)(completed if name == "completed" else checkpointed)
         return handlers
+
+    def _waiting_handlers(self, name: str) -> dict[str, Callable[..., Any]]:
+        Item = self._model
+
+        def configure(child: str, item: Item) -> Any:
+            """Delay the innermost children, so that the waits last until other events happen."""
+            delay = None if child in AWAITED else CHILD_DELAY
+            return self.job(child).options(idempotency_key=f"child-{item.number}", delay=delay)
+
+        async def parent(item: Item) -> None:
+            children = [await configure(child, item).dispatch(item) for child in AWAITED[name]]
+            await asyncio.gather(*(child.result() for child in children))
+            await call(name, item)
+
+        async def chain_parent(item: Item) -> None:
+            first, second = AWAITED[name]
+            chain = aj.chain(configure(first, item).step(item), self.job(second).step(number=item.number))
+            last_link = await chain.dispatch()
+            await last_link.result()
+            await call(name, item)
+
+        return dict.fromkeys(AWAITED, parent) | {"chain_parent": chain_parent}
 
     def _durable_handlers(self, name: str) -> dict[str, Callable[..., Any]]:
         Item = self._model

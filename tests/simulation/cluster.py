@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from random import Random
@@ -13,7 +14,9 @@ from actorjobs._model.lease import MIN_LEASE
 from actorjobs._runtime.runtime import open_undeployed
 from tests.simulation.application import Release, get_release
 from tests.simulation.databases import Database
-from tests.simulation.features import FAILED, MIXINS
+from tests.simulation.features import FAILED, MIXINS, REMOTE_QUEUE
+from tests.simulation.invariants import check_pool
+from tests.simulation.ledger import Handler
 from tests.simulation.service import Service
 from tests.support.fleet import Fleet, Host
 
@@ -38,6 +41,8 @@ class Cluster(Fleet):
         self._history = [self.releases[0]]
         self._target = self.releases[0]
         self._polled: dict[Host, tuple[float, int | None]] = {}
+        self._handlers = defaultdict[tuple[Host, str], list[Handler]](list)
+        """The live handlers of each worker and queue."""
         self._web = AsyncExitStack()
         options = self._configure(self._target)
         super().__init__(database.url, *options.pop("jobs"), same_host="same_host" in settings, **options)
@@ -50,13 +55,31 @@ class Cluster(Fleet):
 
     def _configure(self, release: Release) -> dict[str, Any]:
         queue = aj.Queue(CONCURRENCY, fair_by="tenant" if "fairness" in self.settings else None)
+        names = [*release.queues, REMOTE_QUEUE] if "remote" in self.jobs else release.queues
         return {
             "jobs": [release.job(name) for name in self.jobs if release.has_job(name)],
-            "queues": dict.fromkeys(release.queues, queue),
+            "queues": dict.fromkeys(names, queue),
+            "middleware": [self._track_handler],
             "encryption": aj.Keys(KEY) if "encryption" in self.settings else None,
             "lease": MIN_LEASE,
             "random": Random(0),
         }
+
+    def _choose_queues(self, number: int) -> Collection[str] | None:
+        """Give the first two workers different queues if waits cross between them. A third worker serves all."""
+        if "remote" not in self.jobs:
+            return None
+        return {1: self._target.queues, 2: [REMOTE_QUEUE]}.get(number)
+
+    async def _track_handler(self, ctx: aj.JobContext, call_next: Callable[[aj.JobContext], Awaitable[Any]]) -> Any:
+        handlers = self._handlers[ctx.app, ctx.queue]
+        handler = Handler(ctx.job, ctx.app.runtime.statistics()[ctx.queue].concurrency)
+        handlers.append(handler)
+        check_pool(self.service.ledger, handlers)
+        try:
+            return await call_next(ctx)
+        finally:
+            handlers.remove(handler)
 
     async def _settle_host(self, host: Host, check_for_work: bool) -> None:
         """Skip a worker's poll if neither the time nor the database has changed since its last one."""
@@ -113,7 +136,7 @@ class Cluster(Fleet):
             self.client = await self._web.enter_async_context(self._new_client(self._target).client())
         else:
             await self._stop(number)
-            self.workers[number] = await self.start(**self._configure(self._target))
+            self.workers[number] = await self.start(self._choose_queues(number), **self._configure(self._target))
             _pace_maintenance(self.workers[number], has_schedules="scheduled" in self.jobs)
 
     async def stop(self) -> None:
@@ -165,8 +188,7 @@ class Cluster(Fleet):
 
 def _pace_maintenance(host: Host, *, has_schedules: bool) -> None:
     """Run maintenance as in production, because running it after every event is slow."""
-    worker = host.runtime._session.worker
-    assert worker is not None
+    worker = host.worker
     changes: dict[str, Any] = {
         "rescue": {"virtual_interval": host.lease.timing.rescue_interval},
         "schedules": {"stops_virtual_clock": has_schedules},

@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from actorjobs._store.backends.sqlite import database as sqlite
-from actorjobs._store.schema.tables import metadata
+from actorjobs._store.schema.tables import WAITING_IN_HANDLER, metadata, waits
 from actorjobs._store.sql.migrate import read_identity, upgrade
 from tests.simulation.determinism import run_deterministically
 from tests.store.databases import admin_engine
@@ -141,6 +141,13 @@ async def commit(session: Session | AsyncSession) -> None:
 async def read_parts(database: Database, number: int) -> list[int]:
     async with database.session() as session:
         return sorted(await _resolve(session.scalars(select(Row.part).where(Row.number == number))))
+
+
+async def read_waiting_run_ids(database: Database) -> list[str]:
+    """Return the run of each recorded wait of a handler."""
+    async with database.session() as session:
+        statement = select(waits.c.run_id).where(waits.c.state == WAITING_IN_HANDLER)
+        return sorted(await _resolve(session.scalars(statement)))
 
 
 async def _resolve(result: Any) -> Any:

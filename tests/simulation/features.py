@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 ATTEMPTS = 2
@@ -15,6 +16,7 @@ CALLBACK = "report_failure"
 
 # These durations are in seconds.
 BACKOFF = 10
+CHILD_DELAY = 20
 DEADLINE = 150
 EXPIRY = 90
 LATENCY = 3
@@ -48,6 +50,18 @@ KEYED = ("plain", "parameters", "chain", "agent", "completed", "subscription", *
 """The kinds that are dispatched with an idempotency key."""
 DURABLE = (*ORDERS, "agent", "promoted", "recorded", "resubmitted", "subscription", "paced", "fan_out", "fallback")
 
+AWAITED = {
+    "nested": ("branch1", "branch2"),
+    "branch1": ("leaf1",),
+    "branch2": ("leaf2",),
+    "crossing": ("remote",),
+    "remote": ("returned",),
+    "chain_parent": ("link4", "link5"),
+}
+"""The jobs whose ordinary handlers wait, each with the jobs that it waits for."""
+REMOTE_QUEUE = "remote"
+"""The queue of the job with the same name."""
+
 _SIMPLE = ("plain", "parameters", "sync", "expiring", "retired", "distinct", "limited", "rated", "breaker", "streamed")
 
 KINDS = {
@@ -58,6 +72,9 @@ KINDS = {
     "fan_out": _kind("fan_out piece", "assemble"),
     "fallback": _kind("fallback card1 card2", "deliver"),
     "chain": _kind("link1 link2 link3"),
+    "nested": _kind("nested branch1 branch2 leaf1 leaf2"),
+    "crossing": _kind("crossing remote returned"),
+    "chain_parent": _kind("chain_parent link4 link5"),
     "after": _kind("left right join"),
     "batch": _kind("part1 part2 then catch finally", "part1 part2 then finally"),
     "scheduled": _kind("scheduled", "tick1 tick2"),
@@ -66,12 +83,14 @@ KINDS = {
     "agent": _kind("agent", "tool reply"),
 }
 
-PREREQUISITES = {
+PREREQUISITES: dict[str, Sequence[str]] = {
     "link2": ["link1"],
     "link3": ["link2"],
+    "link5": ["link4"],
     "join": ["left", "right"],
     "then": ["part1", "part2"],
     "ship": ["charge", "pack"],
+    **AWAITED,
 }
 SLEEPS = {"pack": "charge", "month2": "month1", "reply": "tool"}
 """The effects that follow another effect and a sleep."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal, NamedTuple
 
-from tests.simulation.features import BUDGET, UNIQUE
+from tests.simulation.features import AWAITED, BUDGET, UNIQUE
 from tests.support.fleet import Host
 
 Scope = tuple[Literal["job", "queue", "tenant"], str]
@@ -106,6 +106,11 @@ class Call:
         return [("job", self.job), ("queue", self.queue), ("tenant", self.tenant or "")]
 
     @property
+    def is_at_start(self) -> bool:
+        """Whether its attempt has just started, as opposed to having made another call or waited for other runs."""
+        return self.start is self and self.job not in AWAITED
+
+    @property
     def is_confirmed(self) -> bool:
         return self.outcome in ("applied", "duplicate") and self.is_answered and not self.is_in_doubt
 
@@ -113,6 +118,14 @@ class Call:
         attempt = f"run {self.run_id[-4:]}/{self.attempt}"
         notes = ", cut off" * (not self.is_answered) + ", in doubt" * self.is_in_doubt
         return f"{self.at:.3f} s: request {self.request.number}, {attempt}: {self.effect} {self.outcome}{notes}"
+
+
+class Handler(NamedTuple):
+    """A handler that has started and has not exited, even if its attempt has ended."""
+
+    job: str
+    concurrency: int
+    """The concurrency of its pool when it started."""
 
 
 @dataclass

@@ -11,7 +11,7 @@ import actorjobs as aj
 from actorjobs._engine.outcome import postponed
 from tests.simulation.clients import Clients
 from tests.simulation.cluster import Cluster
-from tests.simulation.databases import Database, read_parts
+from tests.simulation.databases import Database, read_parts, read_waiting_run_ids
 from tests.simulation.features import FAILED, KINDS, RETENTION, TRANSACTIONAL
 from tests.simulation.invariants import (
     check_outcome,
@@ -19,6 +19,7 @@ from tests.simulation.invariants import (
     check_rows,
     check_stream,
     check_tick,
+    check_waits,
     expect,
     lacks_input,
 )
@@ -166,3 +167,5 @@ class World:
                 with suppress(aj.RunNotFound):
                     batch = await api.batches.get(request.batch_id)
                     expect(ledger, batch.ended_at, "progress", request, "the batch has not finished")
+        if all(run.finished_at for run in runs):
+            check_waits(ledger, await read_waiting_run_ids(self._cluster.database))

@@ -8,8 +8,9 @@ injected there. A handler finds its `Host` in `ctx.app`. It should wait with
 from __future__ import annotations
 
 import asyncio
+import math
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import AsyncExitStack, nullcontext
 from datetime import datetime
 from functools import partial
@@ -21,6 +22,7 @@ import actorjobs as aj
 from actorjobs._model.lease import SESSION_TRUST_SECONDS
 from actorjobs._support.clock import Timer, VirtualClock
 from actorjobs._worker.liveness.lease import Lease
+from actorjobs._worker.worker import Worker
 
 
 class HostClock(VirtualClock):
@@ -75,10 +77,14 @@ class Host:
         self._frozen = asyncio.Event()
 
     @property
-    def lease(self) -> Lease:
+    def worker(self) -> Worker:
         worker = self.runtime._session.worker
         assert worker is not None
-        return worker.lease
+        return worker
+
+    @property
+    def lease(self) -> Lease:
+        return self.worker.lease
 
     @property
     def is_healthy(self) -> bool:
@@ -126,11 +132,25 @@ class Host:
     async def settle(self, check_for_work: bool) -> None:
         """Wait until the worker is idle, or until a handler kills or freezes it."""
         if not self.clock.is_frozen:
-            waits = [asyncio.ensure_future(wait) for wait in (self.clock._settle(check_for_work), self._frozen.wait())]
+            waits = [asyncio.ensure_future(wait) for wait in (self._settle(check_for_work), self._frozen.wait())]
             done, pending = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
             for wait in pending:
                 wait.cancel()
             await asyncio.gather(*done)
+
+    async def _settle(self, check_for_work: bool) -> None:
+        await self.clock._settle(check_for_work)
+        if check_for_work and self.runtime.is_open and await self._poll_waits():
+            await self.clock._settle(False)
+
+    async def _poll_waits(self) -> bool:
+        """Perform the real-time polls of waiting handlers now, and return whether there were any."""
+        lender = self.worker.lender
+        if not lender._is_active:
+            return False
+        await self.runtime._session._results._poll_due(math.inf)
+        lender._changed.set()
+        return True
 
     async def close(self) -> None:
         self._is_connected = True
@@ -161,6 +181,8 @@ class Fleet:
     async def __aenter__(self) -> Self:
         patch = self._stack.enter_context(pytest.MonkeyPatch.context())
         patch.setattr("actorjobs._worker.idle.STALLED_SECONDS", 0)  # The handlers do no real I/O.
+        patch.setattr("actorjobs._worker.idle.WAITING_SECONDS", 0)  # `Host.settle` polls for those that wait.
+        patch.setattr("actorjobs._worker.waits.recorder.RECORD_INTERVAL", 0)
         if not self._same_host:
             patch.setattr("actorjobs._worker.liveness.lock_file.boot_id", lambda: os.urandom(18).hex())
         await self._stack.enter_async_context(self.client.client())
@@ -170,14 +192,14 @@ class Fleet:
     async def __aexit__(self, *_error: object) -> None:
         await self._stack.aclose()
 
-    async def start(self, **options: Any) -> Host:
-        """Start a worker, and let it claim whatever is due."""
+    async def start(self, only: Collection[str] | None = None, **options: Any) -> Host:
+        """Start a worker for all queues or `only` some, and let it claim whatever is due."""
         await self.clock.advance(0.001)  # Workers that start at the same time would be ranked by their random IDs.
         host = Host(self)
         host.runtime = aj.Runtime(
             **{**self._options, "clock": host.clock, "context": lambda: nullcontext(host), **options}
         )
-        await host.runtime.open()
+        await host.runtime.open(only=None if only is None else dict.fromkeys(only))
         self._stack.push_async_callback(host.close)
         database = host.runtime.store._database
         vars(database).update(
@@ -205,16 +227,18 @@ class Fleet:
         """Repeat until no worker has done anything that could give another worker work."""
         check_for_work, self._has_ticked = after_test or self._has_ticked, False
         while True:
-            before = self._count_attempts()
+            before = self._measure_progress()
             for host in self.hosts:
                 await self._settle_host(host, check_for_work)
-            if self._count_attempts() == before:
+            if self._measure_progress() == before:
                 return
             check_for_work = True
 
     async def _settle_host(self, host: Host, check_for_work: bool) -> None:
         await host.settle(check_for_work)
 
-    def _count_attempts(self) -> int:
-        pools = (pool for host in self.hosts if host.runtime.is_open for pool in host.runtime.statistics().values())
-        return sum(2 * pool.performed + pool.busy for pool in pools)
+    def _measure_progress(self) -> list[object]:
+        """Return a value that changes when an attempt starts or ends, or when a worker records a wait."""
+        workers = [host.worker for host in self.hosts if host.runtime.is_open]
+        attempts = sum(2 * pool.load.settled + pool.load.busy for worker in workers for pool in worker.pools)
+        return [attempts, *(set(worker.lender._recorder._confirmed) for worker in workers)]
