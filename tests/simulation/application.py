@@ -286,7 +286,10 @@ class Release:
         async def chain_parent(item: Item) -> None:
             first, second = AWAITED[name]
             chain = aj.chain(configure(first, item).step(item), self.job(second).step(number=item.number))
-            last_link = await chain.dispatch()
+            try:
+                last_link = await chain.dispatch()
+            except aj.IdempotencyConflict as error:  # An earlier attempt's chain has lost its first link to a deletion.
+                last_link = self.job(second).handle(error.run_id)
             await last_link.result()
             await call(name, item)
 
