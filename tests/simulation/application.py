@@ -278,14 +278,19 @@ class Release:
             delay = None if child in AWAITED else CHILD_DELAY
             return self.job(child).options(idempotency_key=f"child-{item.number}", delay=delay)
 
+        def without_edit(item: Item) -> Item:
+            """Return the payload that the children already have, because their keys refuse any other."""
+            return item.model_copy(update={"revision": 0})
+
         async def parent(item: Item) -> None:
-            children = [await configure(child, item).dispatch(item) for child in AWAITED[name]]
+            children = [await configure(child, item).dispatch(without_edit(item)) for child in AWAITED[name]]
             await asyncio.gather(*(child.result() for child in children))
             await call(name, item)
 
         async def chain_parent(item: Item) -> None:
             first, second = AWAITED[name]
-            chain = aj.chain(configure(first, item).step(item), self.job(second).step(number=item.number))
+            first_link = configure(first, item).step(without_edit(item))
+            chain = aj.chain(first_link, self.job(second).step(number=item.number))
             try:
                 last_link = await chain.dispatch()
             except aj.IdempotencyConflict as error:  # An earlier attempt's chain has lost its first link to a deletion.
