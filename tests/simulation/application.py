@@ -289,8 +289,9 @@ class Release:
 
         async def chain_parent(item: Item) -> None:
             first, second = AWAITED[name]
-            first_link = configure(first, item).step(without_edit(item))
-            chain = aj.chain(first_link, self.job(second).step(number=item.number))
+            payload = without_edit(item)
+            # An upcast dead-letters a link that takes input, and each retry of this handler would supersede its replay.
+            chain = aj.chain(configure(first, item).step(payload), self.job(second).step(payload))
             try:
                 last_link = await chain.dispatch()
             except aj.IdempotencyConflict as error:  # An earlier attempt's chain has lost its first link to a deletion.

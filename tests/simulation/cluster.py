@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from random import Random
@@ -15,8 +14,7 @@ from actorjobs._runtime.runtime import open_undeployed
 from tests.simulation.application import Release, get_release
 from tests.simulation.databases import Database
 from tests.simulation.features import FAILED, MIXINS, REMOTE_QUEUE
-from tests.simulation.invariants import check_pool
-from tests.simulation.ledger import Handler
+from tests.simulation.pools import PoolMonitor
 from tests.simulation.service import Service
 from tests.support.fleet import Fleet, Host
 
@@ -41,14 +39,14 @@ class Cluster(Fleet):
         self._history = [self.releases[0]]
         self._target = self.releases[0]
         self._polled: dict[Host, tuple[float, int | None]] = {}
-        self._handlers = defaultdict[tuple[Host, str], list[Handler]](list)
-        """The live handlers of each worker and queue."""
+        self._pools = PoolMonitor(service)
         self._web = AsyncExitStack()
         options = self._configure(self._target)
         super().__init__(database.url, *options.pop("jobs"), same_host="same_host" in settings, **options)
 
     async def __aenter__(self) -> Self:
         await super().__aenter__()
+        self._stack.enter_context(self._pools.record_concurrencies())
         await self._stack.enter_async_context(self._web)
         await self.rollout()
         return self
@@ -59,7 +57,7 @@ class Cluster(Fleet):
         return {
             "jobs": [release.job(name) for name in self.jobs if release.has_job(name)],
             "queues": dict.fromkeys(names, queue),
-            "middleware": [self._track_handler],
+            "middleware": [self._pools.track_handler],
             "encryption": aj.Keys(KEY) if "encryption" in self.settings else None,
             "lease": MIN_LEASE,
             "random": Random(0),
@@ -70,16 +68,6 @@ class Cluster(Fleet):
         if "remote" not in self.jobs:
             return None
         return {1: self._target.queues, 2: [REMOTE_QUEUE]}.get(number)
-
-    async def _track_handler(self, ctx: aj.JobContext, call_next: Callable[[aj.JobContext], Awaitable[Any]]) -> Any:
-        handlers = self._handlers[ctx.app, ctx.queue]
-        handler = Handler(ctx.job, ctx.app.runtime.statistics()[ctx.queue].concurrency)
-        handlers.append(handler)
-        check_pool(self.service.ledger, handlers)
-        try:
-            return await call_next(ctx)
-        finally:
-            handlers.remove(handler)
 
     async def _settle_host(self, host: Host, check_for_work: bool) -> None:
         """Skip a worker's poll if neither the time nor the database has changed since its last one."""

@@ -125,7 +125,7 @@ class Handler(NamedTuple):
 
     job: str
     concurrency: int
-    """The concurrency of its pool when it started."""
+    """The concurrency of its pool when an actor took its run."""
 
 
 @dataclass
