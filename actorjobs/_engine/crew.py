@@ -27,6 +27,7 @@ class Crew:
 
     load: Load
     clock: Clock
+    first_index: int
     new_actor: Callable[[Crew, int, list[PoolActor]], PoolActor]
     """A function that creates an actor from its crew, its index, and its predecessors."""
     release: Callable[[Claim], None]
@@ -36,7 +37,6 @@ class Crew:
     def __post_init__(self) -> None:
         self.mailbox = Mailbox()
         self.actors: list[PoolActor] = []
-        self.first_index = 0
         self.runs_taken = 0
         """The total number of runs that the actors have taken."""
         self._size = 0

@@ -12,9 +12,8 @@ import asyncio
 import inspect
 import logging
 import sqlite3
-from collections.abc import Iterator
-from itertools import islice
-from typing import Any, cast
+from collections.abc import Iterable
+from typing import Any
 
 from anyio import CapacityLimiter
 
@@ -22,8 +21,9 @@ from actorjobs._engine.instance import Failure
 from actorjobs._engine.invoke import run_in_thread
 from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.actor import Actor
+from actorjobs._jobs.handler.actor_connections import find_open_connections
 from actorjobs._jobs.handler.context import JobContext
-from actorjobs._jobs.handler.transactions import has_open_transaction, is_in_transaction
+from actorjobs._jobs.handler.transactions import has_open_transaction
 from actorjobs._model.run import Outcome
 from actorjobs._support.threads import SerialExecutor
 from actorjobs._tasks import start_task
@@ -32,9 +32,6 @@ logger = logging.getLogger("actorjobs.worker")
 
 ROLLBACK_TIMEOUT = 2.0
 """The seconds for which a rollback may delay the settlement, even at shutdown."""
-
-MAX_ITEMS = 100
-"""The number of items to search in each of the actor's collections, which may be large."""
 
 
 def has_failed(result: CallResult) -> bool:
@@ -47,9 +44,11 @@ def has_failed(result: CallResult) -> bool:
     return result.outcome not in (Outcome.SUCCEEDED, Outcome.SUSPENDED) or any(map(has_failed, result.members))
 
 
-async def roll_back_actor(actor: Actor, ctx: JobContext[Any], thread: SerialExecutor | None) -> bool:
+async def roll_back_actor(
+    actor: Actor, ctx: JobContext[Any], thread: SerialExecutor | None, busy_actors: Iterable[Actor] = ()
+) -> bool:
     """Roll back the actor's connections, and return whether the attempt left a transaction open."""
-    connections = find_open_connections(actor)
+    connections = find_open_connections(actor, busy_actors)
     if not connections:
         # The handler may have used SQLAlchemy through an object that the search does not reach.
         return has_open_transaction(ctx, ignore_joined=False)
@@ -62,39 +61,6 @@ async def roll_back_actor(actor: Actor, ctx: JobContext[Any], thread: SerialExec
         for rollback in rollbacks:
             rollback.cancel()
     return True
-
-
-def find_open_connections(actor: Actor) -> list[Any]:
-    """Return the connections in a transaction among the actor's attributes and their parts.
-
-    The application context is excluded, because other runs may be using its connections.
-    """
-    shared = {id(value) for value in _search(actor.app, depth=2)}
-    found = {id(value): value for value in _search(actor, depth=2)}
-    return [value for key, value in found.items() if key not in shared]
-
-
-def _search(value: object, *, depth: int) -> Iterator[object]:
-    if is_in_transaction(value):
-        yield value
-    elif depth > 0:
-        for part in _list_parts(value):
-            yield from _search(part, depth=depth - 1)
-
-
-def _list_parts(value: Any) -> list[object]:
-    """Return the items of a collection, or the attributes of any other object."""
-    kind = cast("type[object]", type(value))  # `isinstance` would make a lazy proxy load its target.
-    if issubclass(kind, dict):
-        return list(islice(value.values(), MAX_ITEMS))
-    if issubclass(kind, list | tuple):
-        return list(islice(value, MAX_ITEMS))
-    try:
-        state: Any = object.__getstate__(value)
-    except Exception:  # An empty slot falls back to the application's `__getattr__`.
-        return []
-    attributes, slots = state if type(state) is tuple else (state, None)
-    return [*(attributes or {}).values(), *(slots or {}).values()]
 
 
 async def _roll_back(connection: Any, thread: SerialExecutor | None) -> None:

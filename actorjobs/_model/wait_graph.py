@@ -18,7 +18,10 @@ from typing import NamedTuple
 from actorjobs._model.run import describe_state
 
 MAX_BRANCHES = 100
-"""The number of runs to follow per handler, and per state of a batch. The rest come up as these finish."""
+"""The number of waits to record per handler, and of runs to follow per state of a batch.
+
+The rest come up as these finish.
+"""
 MAX_CLAUSES = 8
 DEADLOCK_ADVICE = "Unless one of these waits has a timeout, cancel one of the runs."
 CONCURRENCY_LIMIT = "a Concurrency limit"

@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import sqlite3
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from pkgutil import resolve_name
@@ -21,6 +21,7 @@ from sqlalchemy.pool import NullPool
 
 import actorjobs as aj
 from actorjobs._engine import rollback
+from actorjobs._jobs.handler.actor_connections import find_open_connections
 from tests.features import ledger_jobs as jobs
 from tests.features.ledger_jobs import Clerk, Transfer, insert
 from tests.support.waiting import until
@@ -94,6 +95,49 @@ class TestOutcomes:
 
         await perform(sqlite_url, aj.Queue(1, actor=Tolerant), hang, 5)
         assert read(ledger) == []
+
+    async def test_failed_step_replaces_the_actor_even_if_its_handler_continues(
+        self, sqlite_url: str, ledger: Path
+    ) -> None:
+        class Teller(Clerk):
+            def on_stop(self) -> None:
+                self.db.close()
+
+        @aj.job("ledger:caught", retries=0)
+        def caught(ctx: aj.DurableContext, cents: int) -> None:
+            def write() -> None:
+                db = ctx.actor(Teller).db
+                db.execute(insert(cents))
+                if cents == 5:
+                    raise ValueError
+                db.commit()
+
+            with suppress(aj.StepFailed):
+                ctx.step_sync("write", write)
+
+        await perform(sqlite_url, aj.Queue(1, actor=Teller), caught, 5, 1)
+        assert read(ledger) == [1]
+
+    async def test_failure_spares_another_runs_transaction_on_a_shared_connection(
+        self, sqlite_url: str, ledger: Path
+    ) -> None:
+        class Sharer(aj.Actor):
+            async def on_start(self) -> None:
+                self.db = db
+
+        @aj.job("ledger:shared", retries=0)
+        async def write(cents: int) -> None:
+            if not cents:
+                raise ValueError
+            db.execute(insert(cents))
+            await runtime.runs.wait((await write.dispatch(0)).id)
+            db.commit()
+
+        runtime = aj.Runtime(store=sqlite_url, jobs=[write], queues={"default": aj.Queue(2, actor=Sharer)})
+        with closing(sqlite3.connect(ledger)) as db:
+            async with runtime:
+                await (await write.dispatch(5)).result()
+        assert read(ledger) == [5]
 
 
 async def resolve(result: Any) -> Any:
@@ -228,20 +272,20 @@ class TestSearch:
 
         actor = Slotted()
         actor.part = wrap(db)
-        assert rollback.find_open_connections(actor) == [db]
+        assert find_open_connections(actor) == [db]
 
     def test_connection_of_the_application_context_is_left_alone(self, db: Any) -> None:
         actor = aj.Actor()
         actor.app = Repository(db)
         vars(actor)["db"] = db
-        assert rollback.find_open_connections(actor) == []
+        assert find_open_connections(actor) == []
 
     def test_connection_in_autocommit_mode_has_nothing_to_roll_back(self, ledger: Path) -> None:
         actor = aj.Actor()
         with create_engine(f"sqlite:///{ledger}", poolclass=NullPool, isolation_level="AUTOCOMMIT").connect() as db:
             vars(actor)["db"] = db
             db.execute(text(insert(5)))
-            assert rollback.find_open_connections(actor) == []
+            assert find_open_connections(actor) == []
 
     async def test_session_that_is_out_of_reach_still_replaces_the_actor(self, sqlite_url: str, ledger: Path) -> None:
         class Nested(aj.Actor):

@@ -19,7 +19,7 @@ from actorjobs._engine.events import Subscriber
 from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Services
 from actorjobs._model.claims import NextAttempt
-from actorjobs._model.wait_graph import HandlerWait, WaitGraph
+from actorjobs._model.wait_graph import MAX_BRANCHES, HandlerWait, WaitGraph
 from actorjobs._support.clock import Timer
 from actorjobs._support.pacing import next_poll_time
 from actorjobs._tasks import Background, wait_for_event
@@ -109,7 +109,7 @@ class Lender(Subscriber):
                 changed_at = time.monotonic()
             with suppress(StoreUnavailable):
                 await self._lend()
-                await self._recorder.update(self._list_waits())
+                await self._recorder.update(self._list_waits(MAX_BRANCHES))
             for loans in self._loans:
                 loans.retire_idle()
 
@@ -117,9 +117,9 @@ class Lender(Subscriber):
     def _may_lend(self) -> bool:
         return any(loans.may_lend for loans in self._loans)
 
-    def _list_waits(self) -> Iterator[HandlerWait]:
+    def _list_waits(self, per_handler: int | None = None) -> Iterator[HandlerWait]:
         for loans in self._loans:
-            yield from loans.list_waits()
+            yield from loans.list_waits(per_handler)
 
     async def _lend(self) -> None:
         is_check_due = self._recorder.has_rows and time.monotonic() - self._whole_read_at >= DEADLOCK_CHECK_INTERVAL

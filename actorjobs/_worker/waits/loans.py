@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 
 from actorjobs._engine.pool import Pool
 from actorjobs._model.claims import Claim
-from actorjobs._model.wait_graph import MAX_BRANCHES, HandlerWait, NeededRun, WaitGraph
+from actorjobs._model.wait_graph import HandlerWait, NeededRun, WaitGraph
 
 LINGER_SECONDS = 10.0
 """The time for which an extra actor stays after it was last wanted, because starting one may be expensive."""
+RUNS_PER_READ = 1000
+RUNS_PER_CLAIM = 50
+"""The minimum number of runs that a claim considers, because other workers may take some of them."""
 
 
 class PoolLoans:
@@ -43,12 +46,13 @@ class PoolLoans:
         usable = sum(not (actor.is_starting and actor.failed_starts) for actor in self._pool.regular.actors)
         return load.occupied >= usable and self._count_idle_slots() > 0
 
-    def list_waits(self) -> Iterator[HandlerWait]:
+    def list_waits(self, per_handler: int | None = None) -> Iterator[HandlerWait]:
+        """Yield the waits of the pool's handlers, oldest first."""
         for occupant in self._pool.occupants:
             if occupant.awaited:
                 depth = self._pool.load.borrowed.get(occupant.claim.fence, 0)
                 for run in (occupant.claim, *occupant.claim.followers):
-                    for awaited_id in islice(occupant.awaited, MAX_BRANCHES):
+                    for awaited_id in islice(occupant.awaited, per_handler):
                         yield HandlerWait(run.run_id, run.attempt, depth, awaited_id)
 
     def apply_known_depth(self, wait: HandlerWait) -> HandlerWait:
@@ -63,16 +67,16 @@ class PoolLoans:
     def learn(self, graph: WaitGraph) -> None:
         """Add the results of a read."""
         pool = self._pool
-        due: dict[str, NeededRun] = {}
+        due: list[NeededRun] = []
         for run in graph.needed:
             if run.queue != pool.queue or run.job not in pool.jobs:
                 continue
             if run.available_at > graph.now:
                 self._wake_in((run.available_at - graph.now).total_seconds())
                 break
-            due[run.id] = run
-        self._due |= due
-        self._depths |= {run_id: graph.depths[run_id] for run_id in (*due, *pool.load.claimed)}
+            due.append(run)
+        self._due |= {run.id: run for run in _take_first(due, RUNS_PER_READ)}
+        self._depths |= {run_id: graph.depths[run_id] for run_id in (*self._due, *pool.load.claimed)}
 
     async def start_needed(self) -> bool:
         """Start needed runs, deepest first, and return whether there were any."""
@@ -96,13 +100,7 @@ class PoolLoans:
         return has_started
 
     async def _claim(self, runs: Sequence[NeededRun], slots: int, depth: int) -> bool:
-        # A partition that has reached its limit must not crowd out the others.
-        per_partition = Counter[str]()
-        run_ids: list[str] = []
-        for run in runs:
-            per_partition[run.partition_key] += 1
-            if per_partition[run.partition_key] <= max(slots, MAX_BRANCHES):
-                run_ids.append(run.id)
+        run_ids = [run.id for run in _take_first(runs, max(slots, RUNS_PER_CLAIM))]
         result = await self._pool.claim_for_extra(run_ids, slots, depth)
 
         if len(result.claims) < slots:  # The others cannot start now, so they need another read.
@@ -162,3 +160,12 @@ class PoolLoans:
             pool.scale_extra(self._most_wanted)
         self._most_wanted = 0
         self._counted_since = now
+
+
+def _take_first(runs: Iterable[NeededRun], count: int) -> Iterator[NeededRun]:
+    """Yield the first runs of each partition, so that one at its limit does not crowd out the others."""
+    counts = Counter[str]()
+    for run in runs:
+        counts[run.partition_key] += 1
+        if counts[run.partition_key] <= count:
+            yield run

@@ -14,6 +14,7 @@ from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs._engine import crew, fetcher
+from actorjobs._model.wait_graph import MAX_BRANCHES
 from actorjobs._worker.waits import loans
 from tests.conftest import MakeRuntime
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
@@ -272,6 +273,31 @@ async def test_extra_actor_serves_many_children_and_then_stops(
         assert {attempt.actor for run in children for attempt in await runtime.runs.attempts(run.id)} == {"default/2"}
         monkeypatch.setattr(loans, "LINGER_SECONDS", 0)
         await until(lambda: live["actor"] == 1)
+
+
+async def test_extra_actor_keeps_its_own_index_when_the_pool_grows(make_worker: Any) -> None:
+    indexes: list[int] = []
+
+    class Numbered(aj.Actor):
+        async def on_start(self) -> None:
+            indexes.append(self.index)
+
+    async with make_worker(default=aj.Queue(1, actor=Numbered)) as runtime:
+        await finish([await parent.dispatch()])
+        await runtime.queues.scale("default", 3)
+        await until(lambda: len(indexes) == 4)
+    assert sorted(indexes) == [0, 1, 2, 10_000]
+
+
+@pytest.mark.slow
+async def test_due_run_starts_behind_any_number_of_delayed_runs(make_worker: Any) -> None:
+    async with make_worker(default=1) as runtime:
+        await runtime.queues.pause("default")
+        delayed = await runtime.dispatch_many([child.options(delay=3600).envelope() for _ in range(MAX_BRANCHES + 1)])
+        due = await child.options(priority=0).dispatch()
+        await waits_for.dispatch([run.id for run in (*delayed, due)])
+        await runtime.queues.resume("default")
+        assert await finish([due]) == [1]
 
 
 async def test_child_starts_although_a_slot_of_its_pool_keeps_failing(make_worker: Any) -> None:
