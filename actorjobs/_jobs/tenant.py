@@ -6,15 +6,13 @@ tenant of an attempt expires when its handler returns.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from actorjobs._support.lifetime import ExpiringVar, find_ended_lifetime
+from actorjobs._support.lifetime import ExpiringVar
 from actorjobs._support.validation import Tenant, normalize_tenant
-
-logger = logging.getLogger("actorjobs.worker")
+from actorjobs.errors import PolicyDenied
 
 _tenant: ExpiringVar[str] = ExpiringVar("actorjobs_tenant")
 _is_anonymous_request = ContextVar("actorjobs_anonymous_request", default=False)
@@ -27,7 +25,8 @@ def current_tenant() -> str | None:
     Returns:
         The tenant of the innermost `tenant` block or of the running handler, or `None`
         if there is no tenant. A task or thread that outlives a handler loses the
-        tenant that it inherited from the handler.
+        tenant that it inherited from the handler, and must open a `tenant` block to
+        dispatch or read.
     """
     return _tenant.get()
 
@@ -93,14 +92,17 @@ def set_handler_tenant(name: str | None) -> None:
         _is_anonymous_request.set(False)
 
 
-def warn_if_tenant_expired(job: str) -> None:
-    """Warn, once per attempt, if the caller has outlived an attempt that had a tenant."""
-    ended = find_ended_lifetime()
-    if ended is not None and ended.tenant is not None and not ended.has_warned:
-        ended.has_warned = True
-        logger.warning(
-            "Dispatching %r without a tenant, from a task or thread that has outlived an attempt of run %s. "
-            "Finish this work before the handler returns, or pass tenant=.",
-            job,
-            ended.run_id,
+def has_lost_tenant() -> bool:
+    """Return `True` if the caller has outlived the handler from which it inherited a tenant."""
+    return _tenant.find_expiry() is not None
+
+
+def check_tenant_not_lost() -> None:
+    """Raise `PolicyDenied` if the caller has lost its tenant, and would otherwise count as an operator."""
+    ended = _tenant.find_expiry()
+    if ended is not None:
+        raise PolicyDenied(
+            f"This task or thread has outlived the handler of run {ended.run_id}, and has lost its tenant. "
+            "Finish this work before the handler returns, or do it inside `with aj.tenant(name):`. "
+            "To act without a tenant, use `with aj.tenant(None):`."
         )

@@ -20,13 +20,11 @@ class Lifetime:
     This is a reentrant, thread-safe context manager that ends with its last block.
     """
 
-    __slots__ = ("_blocks", "_has_started", "has_warned", "run_id", "tenant", "traceparent")
+    __slots__ = ("_blocks", "_has_started", "run_id", "traceparent")
 
-    def __init__(self, run_id: str, tenant: str | None, traceparent: str | None) -> None:
+    def __init__(self, run_id: str, traceparent: str | None) -> None:
         self.run_id = run_id
-        self.tenant = tenant
         self.traceparent = traceparent
-        self.has_warned = False
         self._has_started = False
         self._blocks: list[None] = []  # Unlike an integer, a list changes atomically.
 
@@ -73,6 +71,13 @@ class ExpiringVar(Generic[T]):
         if binding is None or (binding.lifetime is not None and binding.lifetime.has_ended):
             return None
         return binding.value
+
+    def find_expiry(self) -> Lifetime | None:
+        """Return the lifetime whose end has taken a value from the caller, if any."""
+        binding = self._variable.get()
+        if binding is None or binding.value is None or binding.lifetime is None:
+            return None
+        return binding.lifetime if binding.lifetime.has_ended else None
 
     def get_from(self, variables: Context) -> T | None:
         """Return the value in another context, even if it has expired."""

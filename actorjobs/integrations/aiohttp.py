@@ -77,7 +77,7 @@ async def trace_middleware(request: web.Request, handler: Handler) -> web.Stream
 def tenant_middleware(resolve: Resolve[web.Request]) -> Middleware:
     """Create a middleware that sets the current tenant for each request.
 
-    A request without a tenant is anonymous, which `TenantIsolation` restricts. An
+    A request without a tenant is anonymous, so it cannot reach a tenant's runs. An
     invalid tenant name results in a 400 response.
 
     Args:

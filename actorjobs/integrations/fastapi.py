@@ -23,6 +23,7 @@ from actorjobs._support.annotations import get_markers
 try:
     from fastapi import Depends, FastAPI, HTTPException, Request, Response, params
     from fastapi.exceptions import RequestValidationError
+    from starlette.requests import HTTPConnection
     from starlette.types import Lifespan, Message
 except ModuleNotFoundError as missing:
     raise ImportError("The FastAPI integration requires FastAPI. Install actorjobs[fastapi].") from missing
@@ -30,8 +31,8 @@ except ModuleNotFoundError as missing:
 from actorjobs._jobs.declare.injection import REQUEST_PARAMETERS, Supply
 from actorjobs._jobs.handler.context import running_context
 from actorjobs._jobs.options.spec import check_tenant
-from actorjobs._jobs.tenant import request_tenant
 from actorjobs.errors import Fail, InvalidOption
+from actorjobs.integrations._tenants import dependency_tenant, drop_inherited_tenants
 from actorjobs.integrations.starlette import TenantMiddleware, TraceMiddleware, lifespan
 
 __all__ = ["Dependencies", "TenantMiddleware", "TraceMiddleware", "lifespan", "within_tenant"]
@@ -41,9 +42,9 @@ def within_tenant(dependency: Callable[..., Any]) -> Callable[..., AsyncGenerato
     """Create a dependency that sets the current tenant for the request.
 
     Prefer `TenantMiddleware`. Exception handlers and mounted applications run outside a
-    dependency, so `TenantIsolation` treats them as operators.
+    dependency, so they count as operators.
 
-    A request without a tenant is anonymous, which `TenantIsolation` restricts. An
+    A request without a tenant is anonymous, so it cannot reach a tenant's runs. An
     invalid tenant name results in a 400 response.
 
     Args:
@@ -53,14 +54,16 @@ def within_tenant(dependency: Callable[..., Any]) -> Callable[..., AsyncGenerato
         A dependency that sets the tenant and yields it as a string.
     """
 
-    async def within(name: Any = Depends(dependency)) -> AsyncGenerator[str | None]:
+    async def within(connection: HTTPConnection, name: Any = Depends(dependency)) -> AsyncGenerator[str | None]:
         try:
             checked = None if name is None else check_tenant(name)
         except InvalidOption as error:
             raise HTTPException(400, str(error)) from None
+        for outer in (connection.app, connection.scope.get("router")):  # The router is that of the outermost app.
+            drop_inherited_tenants(outer)
         # The dependency must be `async def` to run in the request's task, so that the
         # endpoint inherits the tenant.
-        with request_tenant(checked):
+        with dependency_tenant(checked):
             yield checked
 
     return within

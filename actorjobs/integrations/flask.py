@@ -35,7 +35,7 @@ from actorjobs._imports import CLIENT_MODULES, preload
 from actorjobs._jobs.dispatch.routing import application_dispatchers, find_dispatcher
 from actorjobs._jobs.handler.context import running_context
 from actorjobs._jobs.options.spec import check_tenant
-from actorjobs._jobs.tenant import current_tenant, request_tenant, tenant
+from actorjobs._jobs.tenant import current_tenant, marking_anonymous, request_tenant, tenant
 from actorjobs._runtime.inline.perform import LocalBackend
 from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._store.backends.registry import database_path, parse_url
@@ -85,7 +85,8 @@ class ActorJobs:
             tenant: A function that takes the request and returns the tenant for the
                 view, or `None` for an anonymous request. It runs after the
                 `before_request` functions and may call `abort()`. An invalid name
-                results in a 400 response.
+                results in a 400 response. Request hooks and error handlers are always
+                anonymous.
 
         Raises:
             InvalidOption: `runtime` is not a `Runtime`.
@@ -122,6 +123,8 @@ class ActorJobs:
         # Unlike a pair of request hooks, this runs after authentication and instrumentation in any order of
         # registration, and an error in another hook cannot leave the tenant set for the next request.
         vars(app)["dispatch_request"] = partial(self._call_view, app.dispatch_request)
+        if self._resolve_tenant is not None:  # Otherwise, hooks and error handlers would count as operators.
+            vars(app)["wsgi_app"] = marking_anonymous(True)(app.wsgi_app)
 
     def close(self) -> None:
         """Close this process's client, for example after a test. The next use reopens it."""

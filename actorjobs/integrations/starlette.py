@@ -28,12 +28,19 @@ except ModuleNotFoundError as missing:
     raise ImportError("The Starlette integration requires Starlette. Install actorjobs[starlette].") from missing
 
 from actorjobs._compat.starlette import has_default_lifespan
-from actorjobs._jobs.tenant import marking_anonymous, request_tenant, tenant
+from actorjobs._jobs.tenant import request_tenant
 from actorjobs._runtime.external.producer import Producer
 from actorjobs._runtime.runtime import Runtime, declare_schedules, embed_worker, flush_observers
 from actorjobs._support.validation import with_usage
 from actorjobs.errors import InvalidOption
-from actorjobs.integrations._tenants import RESOLVE_USAGE, Resolve, check_resolver, resolve_tenant
+from actorjobs.integrations._tenants import (
+    RESOLVE_USAGE,
+    Resolve,
+    check_resolver,
+    drop_inherited_tenants,
+    outside_request,
+    resolve_tenant,
+)
 from actorjobs.telemetry._tracing.propagation import within_trace_of
 
 __all__ = ["Opened", "Resolve", "TenantMiddleware", "TraceMiddleware", "lifespan"]
@@ -81,6 +88,7 @@ def lifespan(runtime: Runtime | Producer, app_lifespan: Lifespan[A] | None = Non
                 await stack.enter_async_context(runtime.when_reachable())
                 if embed:
                     await declare_schedules(runtime)
+            drop_inherited_tenants(app)  # A mounted application may have the dependency.
             start_app = app_lifespan or _default_lifespan
             state = await stack.enter_async_context(start_app(app))
             if not isinstance(runtime, Producer):
@@ -141,7 +149,7 @@ class TraceMiddleware:
 class TenantMiddleware:
     """ASGI middleware that sets the current tenant for each request.
 
-    A request without a tenant is anonymous, which `TenantIsolation` restricts. An
+    A request without a tenant is anonymous, so it cannot reach a tenant's runs. An
     invalid tenant name results in a 400 response, or closes a WebSocket with code 1008.
 
     Args:
@@ -176,8 +184,7 @@ def _without_tenant(channel: Callable[..., Awaitable[Any]]) -> Callable[..., Awa
     """Wrap `receive` or `send` to hide the request's tenant from the server."""
 
     async def call(*args: Any) -> Any:
-        # After a large body, uvicorn 0.58 starts the connection's next request in a copy of this context.
-        with tenant(None), marking_anonymous(False):
+        with outside_request():
             return await channel(*args)
 
     return call

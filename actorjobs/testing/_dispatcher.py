@@ -17,6 +17,7 @@ from actorjobs._jobs.dispatch.request import DispatchMixin, RunHandle, build_req
 from actorjobs._jobs.dispatch.routing import RunReader, dispatching_through, with_step_keys
 from actorjobs._jobs.envelope_validation import check_dependents, check_due_time, validate_envelope
 from actorjobs._jobs.limits.partitions import Partitions
+from actorjobs._jobs.tenant import check_tenant_not_lost
 from actorjobs._model.run import (
     Accepted,
     Attempt,
@@ -102,6 +103,8 @@ class BaseDispatcher(DispatchMixin):
 
     def _check(self, envelope: Envelope, definition: Definition | None) -> None:
         validate_envelope(envelope, definition)
+        if envelope.tenant is None:
+            check_tenant_not_lost()
         if definition is not None:
             check_due_time(envelope, definition, datetime.now(UTC))
             Partitions({definition.name: definition}, {}).check_costs(definition, envelope)

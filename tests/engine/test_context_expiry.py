@@ -66,7 +66,7 @@ def isolated() -> list[str | None]:
 
 @pytest.mark.slow_variants
 @pytest.mark.parametrize("job", [durable, on_loop, in_thread, chunked], ids=lambda job: job.name)
-async def test_copy_inherits_nothing(make_runtime: MakeRuntime, job: Any, caplog: pytest.LogCaptureFixture) -> None:
+async def test_copy_inherits_nothing(make_runtime: MakeRuntime, job: Any) -> None:
     copies.clear()
     async with make_runtime(job, child, tracer_provider=TracerProvider(shutdown_on_exit=False)) as runtime:
         token = context.attach(baggage.set_baggage("plan", "gold"))
@@ -77,11 +77,48 @@ async def test_copy_inherits_nothing(make_runtime: MakeRuntime, job: Any, caplog
             assert (copy.run(aj.current_tenant), copy.run(current_principal)) == (None, None)
             with pytest.raises(aj.errors.ContextMissing):
                 copy.run(aj.current_context)
-            run = await asyncio.to_thread(copy.run, child.dispatch_sync)
+            with pytest.raises(aj.errors.PolicyDenied, match="has lost its tenant"):
+                await asyncio.to_thread(copy.run, child.dispatch_sync)
+            run = await asyncio.to_thread(copy.run, aj.tenant(None)(child.dispatch_sync))
             envelope = await runtime.store.runs.envelope(run.id)
             assert {envelope.tenant, envelope.parent, envelope.idempotency_key, envelope.baggage} == {None}
             assert (await run.run()).trace_id != (await parent.run()).trace_id
-    assert caplog.text.count("without a tenant") == 1
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("policy", [None, aj.TenantIsolation()])
+async def test_task_that_has_lost_its_tenant_must_name_one(make_runtime: MakeRuntime, policy: Any) -> None:
+    async def use_runtime() -> None:
+        for refused in (
+            lambda: runtime.runs.get(parent.id),
+            lambda: runtime.runs.cancel_many(job=child.name),
+            lambda: runtime.queues.pause("default"),
+            lambda: runtime.dispatch_many([child.envelope(), child.envelope()]),
+            runtime.runs.list,
+            runtime.batches.list,
+        ):
+            with pytest.raises(aj.errors.PolicyDenied, match=f"outlived the handler of run {parent.id}"):
+                await refused()
+        await child.options(tenant="acme").dispatch()
+        with aj.tenant("acme"):
+            await child.dispatch()
+            assert len(await runtime.runs.list()) == 3
+
+    copies.clear()
+    async with make_runtime(on_loop, child, policy=policy) as runtime:
+        parent = await on_loop.options(tenant="acme").dispatch(Item())
+        await parent.result()
+        await asyncio.create_task(use_runtime(), context=copies[0])
+
+
+async def test_task_of_a_handler_without_a_tenant_loses_nothing(make_runtime: MakeRuntime) -> None:
+    async def use_runtime() -> None:
+        await runtime.runs.get((await child.dispatch()).id)
+
+    copies.clear()
+    async with make_runtime(on_loop, child) as runtime:
+        await (await on_loop.dispatch(Item())).result()
+        await asyncio.create_task(use_runtime(), context=copies[0])
 
 
 async def copy_in_middleware(ctx: aj.JobContext, call_next: Any) -> Any:

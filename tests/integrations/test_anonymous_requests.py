@@ -132,19 +132,43 @@ async def test_starlette_route_without_the_middleware_inherits_nothing(probe: Pr
 
     middleware = [Middleware(TenantMiddleware, resolve=resolve)]
     app = Starlette(routes=[Route("/upload", upload, methods=["POST"], middleware=middleware), Route("/other", other)])
-    server = uvicorn.Server(uvicorn.Config(app, log_config=None, lifespan="off", timeout_keep_alive=TIMEOUT_SECONDS))
+    await check_request_after_upload(probe, app, "/upload", "other route")
+
+
+async def check_request_after_upload(probe: Probe, app: Any, path: str, *places: str) -> None:
+    """Check that `/other` has no tenant after a large upload on the same connection."""
+    server = uvicorn.Server(uvicorn.Config(app, log_config=None, timeout_keep_alive=TIMEOUT_SECONDS))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         serving = asyncio.create_task(server.serve([listener]))
         try:
             async with httpx.AsyncClient(base_url=url, timeout=TIMEOUT_SECONDS) as http:
-                for caller in CALLERS:
-                    await http.post(f"/upload?{query(caller)}", content=bytes(1_000_000))
-                    await http.get("/other")  # This request reuses the connection.
-                    await probe.check("operator", "other route")
+                for caller in reversed(CALLERS):
+                    (await http.post(f"{path}?{query(caller)}", content=bytes(1_000_000))).raise_for_status()
+                    await http.get("/other")
+                    await probe.check("operator", *places)
         finally:
             server.should_exit = True
             await serving
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("is_mounted", [False, True])
+async def test_fastapi_route_without_the_dependency_inherits_nothing(probe: Probe, is_mounted: bool) -> None:
+    app = FastAPI()
+    uploads = FastAPI() if is_mounted else app
+
+    @uploads.post("/upload", dependencies=[Depends(within_tenant(resolve))])
+    async def upload(request: Request) -> None:
+        await request.body()
+
+    @app.get("/other")
+    async def other() -> None:
+        await probe.read("other route")
+
+    if is_mounted:
+        app.mount("/mounted", uploads)
+    await check_request_after_upload(probe, app, "/mounted/upload" if is_mounted else "/upload", "other route")
 
 
 async def test_fastapi(probe: Probe) -> None:
@@ -233,6 +257,27 @@ async def test_flask(probe: Probe) -> None:
             await probe.check(caller, "view", "body", "close")
         await asyncio.to_thread(send, "/?passthrough=1&" + query(caller))
         await probe.check(caller, "view", "body")
+
+
+async def test_flask_hooks_and_error_handlers_are_anonymous(probe: Probe) -> None:
+    app = flask.Flask(__name__)
+    ActorJobs(probe.runtime, app, tenant=lambda _: "acme")
+    app.before_request(lambda: probe.read_sync("before"))
+    app.after_request(lambda response: probe.read_sync("after") or response)
+    app.teardown_request(lambda _: probe.read_sync("teardown"))
+    app.register_error_handler(Exception, lambda _: probe.read_sync("error") or "")
+    app.get("/fails")(lambda: flask.abort(409))
+    for path in ("/fails", "/missing"):
+        await asyncio.to_thread(app.test_client().get, path)
+        await probe.check("anonymous", "before", "after", "teardown", "error")
+
+
+async def test_flask_without_tenants_has_only_operators(probe: Probe) -> None:
+    app = flask.Flask(__name__)
+    ActorJobs(probe.runtime, app)
+    app.before_request(lambda: probe.read_sync("before"))
+    await asyncio.to_thread(app.test_client().get, "/")
+    await probe.check("operator", "before")
 
 
 async def test_dashboard_caches_results_per_tenant() -> None:

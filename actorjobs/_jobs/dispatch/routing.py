@@ -147,7 +147,7 @@ def bind_handler(handler: RunningHandler, dispatcher: Dispatcher) -> Lifetime:
     Returns:
         A context manager to call the handler in. The variables expire when it exits.
     """
-    lifetime = Lifetime(handler.run_id, handler.tenant, handler.traceparent)
+    lifetime = Lifetime(handler.run_id, handler.traceparent)
     current_lifetime.set(lifetime)
     set_handler_tenant(handler.tenant)
     running_handler.set(handler)

@@ -24,6 +24,7 @@ from actorjobs._jobs.dispatch.routing import (
 from actorjobs._jobs.dispatch.stored_fields import to_stored_fields
 from actorjobs._jobs.envelope_validation import validate_envelope
 from actorjobs._jobs.middleware import DispatchMiddleware, wrap_in_middleware
+from actorjobs._jobs.tenant import check_tenant_not_lost
 from actorjobs._model.run import Accepted, Envelope
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.arguments import check_list
@@ -219,6 +220,8 @@ class Producer(DispatchMixin, Dispatcher):
         """Publish an envelope, and wait for RabbitMQ's confirmation."""
         if tx is not None:
             raise StoreRequired(needs_database("A dispatch with tx="))
+        if envelope.tenant is None:
+            check_tenant_not_lost()
         return await wrap_in_middleware(self._publish, self._middleware)(with_step_key(envelope))
 
     async def _publish(self, envelope: Envelope) -> Accepted:

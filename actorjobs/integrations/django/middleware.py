@@ -31,7 +31,7 @@ class TenantMiddleware:
     takes the request and returns a `Tenant` or `None`. It may use the ORM, and may raise
     `PermissionDenied` or `Http404`.
 
-    A request without a tenant is anonymous, which `TenantIsolation` restricts. An
+    A request without a tenant is anonymous, so it cannot reach a tenant's runs. An
     invalid tenant name results in a 400 response.
 
     The resolver runs before the view. Django REST framework authenticates inside the
