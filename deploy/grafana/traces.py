@@ -165,7 +165,7 @@ SEARCH_PANELS = [
     ),
     _search(
         "Run lookup",
-        'The dispatch and attempts of the run in "Run ID", regardless of the other filters',
+        'The attempts of the run in "Run ID", regardless of the other filters, and its dispatch unless it was in bulk',
         f"span.{RUN_ID} = `${{run}}`",
     ),
 ]

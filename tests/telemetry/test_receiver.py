@@ -11,6 +11,7 @@ import sys
 import textwrap
 import time
 import urllib.request
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from uuid import uuid4
@@ -85,6 +86,62 @@ WEB = """
     app = Starlette(lifespan=lifespan, routes=[Route("/signup", signup, methods=["POST"])])
 """
 
+CHAIN = """
+    import actorjobs as aj
+    from actorjobs.telemetry.setup import configure
+    from shop import Mail, check, runtime, welcome
+
+    async def start_chain():
+        mail = Mail(email="ada@example.org")
+        run = await aj.chain(check.step(mail), welcome.step(mail)).dispatch()
+        return {"id": run.id}
+"""
+
+# Neither application has instrumentation, so its requests have no span.
+FRAMEWORKS = {
+    "starlette": """
+    from contextlib import asynccontextmanager
+    from starlette.applications import Starlette
+    from starlette.middleware import Middleware
+    from starlette.responses import JSONResponse
+    from starlette.routing import Route
+    from actorjobs.integrations.starlette import TraceMiddleware, lifespan
+
+    @asynccontextmanager
+    async def traced(app):
+        async with configure(service_name="web"), lifespan(runtime)(app):
+            yield
+
+    async def signup(request):
+        return JSONResponse(await start_chain())
+
+    routes = [Route("/signup", signup, methods=["POST"])]
+    app = Starlette(lifespan=traced, routes=routes, middleware=[Middleware(TraceMiddleware)])
+""",
+    "aiohttp": """
+    from aiohttp import web
+    from actorjobs.integrations.aiohttp import cleanup_ctx, trace_middleware
+
+    async def traced(app):
+        async with configure(service_name="web"):
+            yield
+
+    async def signup(request):
+        return web.json_response(await start_chain())
+
+    def create_app(argv):
+        app = web.Application(middlewares=[trace_middleware])
+        app.cleanup_ctx.extend([traced, cleanup_ctx(runtime)])
+        app.router.add_post("/signup", signup)
+        return app
+""",
+}
+
+SERVERS = {
+    "starlette": ["uvicorn", "web:app", "--log-level", "warning"],
+    "aiohttp": ["aiohttp.web", "web:create_app", "--hostname", "127.0.0.1"],
+}
+
 EXPORTING = {
     "grpc": "from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter as exporter",
     "http/protobuf": "from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter as exporter",
@@ -143,6 +200,30 @@ def test_one_trace_covers_the_request_and_all_attempts(shop: Shell, receiver: Re
     assert [attempt["span_id"] for attempt in attempts] == [first.span_id, second.span_id]
 
 
+@pytest.mark.parametrize("protocol", ["grpc", "http/protobuf"])
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_every_span_of_a_chain_arrives_in_one_trace(
+    shop: Shell, receiver: Receiver, framework: str, protocol: str
+) -> None:
+    shop.environment |= receiver.variables(protocol)
+    (shop.directory / "web.py").write_text(textwrap.dedent(CHAIN + FRAMEWORKS[framework]), encoding="utf-8")
+    worker = shop.start("worker")
+    _wait_for_attempts(shop, _sign_up(shop, "/signup", framework))
+    _stop(worker)
+    spans = receiver.spans
+    names = {span.span_id: span.name for span in spans}
+    assert Counter((names.get(span.parent_id), span.name) for span in spans) == {
+        (None, "send"): 1,
+        ("send", "create mail:check"): 1,
+        ("create mail:check", "process mail:check"): 1,
+        ("process mail:check", "lookup"): 1,
+        ("send", "create mail:welcome"): 1,
+        ("create mail:welcome", "process mail:welcome"): 2,
+        ("process mail:welcome", "smtp"): 2,
+    }
+    assert len({span.trace_id for span in spans}) == 1
+
+
 def test_spans_from_a_child_process_are_exported(shop: Shell, receiver: Receiver) -> None:
     shop.environment |= receiver.variables("grpc")
     (shop.directory / "exporting.py").write_text(EXPORTING["grpc"], encoding="utf-8")
@@ -186,10 +267,10 @@ def test_unavailable_receiver_does_not_block_shutdown(shop: Shell) -> None:
     assert "Timed out exporting the last spans and metrics" in completed.stderr
 
 
-def _sign_up(shop: Shell, path: str) -> str:
+def _sign_up(shop: Shell, path: str, framework: str = "starlette") -> str:
     """Start the web server, send one request, stop it, and return the run ID."""
     port = free_port()
-    command = [sys.executable, "-m", "uvicorn", "web:app", "--port", str(port), "--log-level", "warning"]
+    command = [sys.executable, "-m", *SERVERS[framework], "--port", str(port)]
     with subprocess.Popen(command, cwd=shop.directory, env=shop.environment) as web:
         try:
             wait_for_port(port)

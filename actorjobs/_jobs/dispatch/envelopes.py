@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import overload
 
 from actorjobs import _codec as codec
@@ -40,6 +40,11 @@ class Envelopes(Sequence[Envelope]):
         run_id, payload, unset_fields, traceparent = self.entries[index]
         fields = {"id": run_id, "payload": codec.decode(payload), "unset_fields": unset_fields}
         return with_inherited_trace(self.shared.model_copy(update=fields), traceparent)
+
+    def with_traces(self, shared: Envelope, traceparents: Iterator[str]) -> Envelopes:
+        """Return the same runs with another template, and each with the next `traceparent`."""
+        entries = [(run_id, payload, unset, next(traceparents)) for run_id, payload, unset, _ in self.entries]
+        return Envelopes(shared, entries, self.schema)
 
 
 def map_envelopes(envelopes: Sequence[Envelope], change: Callable[[Envelope], Envelope]) -> Sequence[Envelope]:

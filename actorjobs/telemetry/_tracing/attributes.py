@@ -5,18 +5,16 @@ Payload fields are included only if they are marked for tracing.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Final, TypeAlias, cast
-
-from opentelemetry.trace import Span, StatusCode
 
 from actorjobs import _codec as codec
 from actorjobs._codec.redaction import Redactor
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.spec import DEFAULT_PRIORITY
 from actorjobs._model.claims import Claim
-from actorjobs._model.run import Envelope, ErrorInfo
+from actorjobs._model.run import Envelope
 from actorjobs.telemetry import _conventions as names
 from actorjobs.telemetry._conventions import Destination
 
@@ -46,6 +44,18 @@ class AttributeBuilder:
             attributes |= _payload_attributes(traced, envelope.payload)
         return _add_optional_attributes(attributes, envelope.tenant, envelope.parent, envelope.priority)
 
+    def batch(self, envelopes: Sequence[Envelope], *, is_bulk: bool) -> Attributes:
+        """Return the attributes of a `send` span: the number of runs, and what all of them share.
+
+        In bulk, this includes the optional attributes, because no `create` span has them.
+        """
+        routes = {(run.job, run.queue) for run in envelopes}
+        shared = _intersect([self.common(job, queue, names.SEND) for job, queue in routes])
+        if is_bulk:
+            variants = {(run.tenant, run.parent, run.priority) for run in envelopes}
+            shared |= _intersect([_add_optional_attributes({}, *variant) for variant in variants])
+        return {**shared, names.MESSAGING_BATCH_MESSAGE_COUNT: len(envelopes)}
+
     def attempt(self, claim: Claim, actor: str | None) -> Attributes:
         """Return an attempt span's attributes. A lost attempt has no `actor`."""
         attributes = self._of_run(claim.job, claim.queue, names.PROCESS, claim.run_id)
@@ -59,6 +69,13 @@ class AttributeBuilder:
         if traced is not None:
             attributes |= _payload_attributes(traced, codec.decode(claim.payload))
         return _add_optional_attributes(attributes, claim.tenant, claim.parent, claim.priority)
+
+    def package(self, job: str) -> str | None:
+        """Return the top-level package or module of a job's handler, if it is known."""
+        definition = self._get_definition(job)
+        if definition is None or not definition.script:
+            return None
+        return definition.script.partition(":")[0].partition(".")[0]
 
     def _of_run(self, job: str, queue: str, operation: str, run_id: str) -> Attributes:
         attributes = self.common(job, queue, operation).copy()
@@ -93,17 +110,8 @@ class AttributeBuilder:
         return definition if definition is not None and definition.payload.traced else None
 
 
-def record(span: Span, error: ErrorInfo, *, is_failure: bool) -> None:
-    """Add an error to the span in its stored form, truncated and with URLs redacted."""
-    event = {
-        names.EXCEPTION_TYPE: error.name,
-        names.EXCEPTION_MESSAGE: error.message,
-        names.EXCEPTION_STACKTRACE: error.stack,
-    }
-    span.add_event(names.EXCEPTION, {name: text for name, text in event.items() if text})
-    if is_failure:
-        span.set_attribute(names.ERROR_TYPE, error.name)
-        span.set_status(StatusCode.ERROR, f"{error.name}: {error.message}")
+def _intersect(variants: Sequence[Attributes]) -> Attributes:
+    return {key: value for key, value in variants[0].items() if all(other.get(key) == value for other in variants)}
 
 
 def _add_optional_attributes(

@@ -306,17 +306,6 @@ async def test_tracing_error_in_dispatch_many_leaves_no_span_open(
     assert [span.name for span in traces.spans] == ["create mail"]
 
 
-async def test_large_dispatch_many_starts_a_trace_per_run(traces: Traces, sqlite_url: str) -> None:
-    async with traces.runtime(sqlite_url, mail) as runtime:
-        with traces.provider.get_tracer("app").start_as_current_span("import"):
-            handles = await runtime.dispatch_many([mail.envelope(Mail()) for _ in range(20)])
-        for handle in handles:
-            await handle.result(timeout=60)
-    assert sum(line == "  create mail" for line in traces.tree) == 20
-    processed = [line for line in traces.tree if "process" in line]
-    assert processed == ["process mail #1 succeeded/succeeded [creation: create mail]"] * 20
-
-
 @pytest.mark.slow
 async def test_transactional_dispatch(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:

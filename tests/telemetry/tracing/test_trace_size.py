@@ -13,7 +13,7 @@ from sqlalchemy import Engine, event, text
 
 import actorjobs as aj
 from actorjobs.telemetry._tracing.propagation import MAX_CONTINUATIONS
-from actorjobs.telemetry._tracing.tracer import MAX_DEPTH
+from actorjobs.telemetry._tracing.relations import MAX_DEPTH
 from tests.support.waiting import until
 from tests.telemetry.conftest import Traces
 

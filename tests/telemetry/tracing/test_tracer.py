@@ -16,7 +16,8 @@ from actorjobs._model.run import PLACEHOLDER_SPAN_ID, Accepted, Envelope, Outcom
 from actorjobs.telemetry import _conventions as names
 from actorjobs.telemetry._tracing import propagation
 from actorjobs.telemetry._tracing.propagation import MAX_CONTINUATIONS, AttemptContext, format_traceparent
-from actorjobs.telemetry._tracing.tracer import BULK_THRESHOLD, MAX_DEPTH, Tracer, open_carrier, open_tracing
+from actorjobs.telemetry._tracing.relations import MAX_DEPTH
+from actorjobs.telemetry._tracing.tracer import BULK_THRESHOLD, Tracer, open_carrier, open_tracing
 from tests.model.support import NOON
 from tests.store.conformance.support import row_to_claim
 from tests.telemetry.conftest import Traces
@@ -149,17 +150,15 @@ def test_dispatch_stores_the_callers_context_without_an_sdk(lineage: str, change
     assert (stored.traceparent, stored.tracestate, stored.baggage) == (SENDER, state, "a=1")
 
 
-@pytest.mark.parametrize(
-    ("count", "state"), [(2, None), (BULK_THRESHOLD - 1, None), (BULK_THRESHOLD, "actorjobs=link")]
-)
-def test_batch_span_links_to_each_run(tracer: Tracer, traces: Traces, count: int, state: str | None) -> None:
+@pytest.mark.parametrize("count", [2, BULK_THRESHOLD - 1])
+def test_batch_span_links_to_each_run(tracer: Tracer, traces: Traces, count: int) -> None:
     stored = dispatch(tracer, *(make_envelope(queue=f"queue-{n}") for n in range(count)))
     sending = traces.spans[-1]
     assert (sending.name, sending.kind, len(traces.spans)) == ("send mail", SpanKind.CLIENT, count + 1)
     assert sending.attributes[names.MESSAGING_BATCH_MESSAGE_COUNT] == count
     assert not any("queue-" in str(value) for value in sending.attributes.values())
     assert list_links(sending) == [("creation", envelope.traceparent) for envelope in stored]
-    assert {envelope.tracestate for envelope in stored} == {state}
+    assert {envelope.tracestate for envelope in stored} == {None}
     assert propagation.inject_context() is None
 
 
