@@ -13,7 +13,7 @@ from opentelemetry.trace import SpanKind
 import actorjobs as aj
 from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._model.run import Envelope
-from actorjobs.telemetry._tracing.propagation import within_trace_of
+from actorjobs.telemetry._tracing.propagation import format_traceparent, within_trace_of
 from actorjobs.telemetry._tracing.tracer import BULK_THRESHOLD, open_tracing
 from tests.support.waiting import until
 from tests.telemetry.conftest import Traces
@@ -59,6 +59,16 @@ async def test_bulk_runs_link_to_one_span(traces: Traces, every_url: str, entry:
     assert_items_link_to_one_span(traces)
     assert traces.tree[:2] == ["import", "  send item"]
     assert (find_spans(traces, "send item")[0].attributes or {})["actorjobs.tenant.id"] == "acme"
+
+
+async def test_bulk_run_leads_to_the_traces_of_its_attempt_and_its_dispatch(traces: Traces, sqlite_url: str) -> None:
+    async with traces.runtime(sqlite_url, item) as runtime:
+        handles = await runtime.dispatch_many(item.envelopes(CALLS))
+        await handles[-1].result(timeout=60)
+        run = await handles[-1].run()
+    [attempt] = [span for span in traces.spans if (span.attributes or {}).get("actorjobs.run.id") == run.id]
+    assert run.trace_id == f"{attempt.context.trace_id:032x}"
+    assert run.traceparent == format_traceparent(find_spans(traces, "send item")[0].context)
 
 
 @pytest.mark.slow
