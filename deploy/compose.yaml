@@ -70,10 +70,9 @@ services:
         - python
         - -c
         - "import urllib.request; urllib.request.urlopen('http://127.0.0.1:8000/openapi.json', timeout=2)"
-      interval: 10s
+      interval: 5s
       timeout: 3s
       start_period: 30s
-      start_interval: 1s
     depends_on: *on-servers
 
   dashboard:
@@ -100,9 +99,8 @@ services:
     healthcheck:
       # Use TCP, because the temporary server that initializes the database listens only on a socket.
       test: [CMD-SHELL, pg_isready -h 127.0.0.1 -U actorjobs -d actorjobs]
-      interval: 10s
+      interval: 5s
       start_period: 60s
-      start_interval: 1s
     stop_grace_period: 60s
     restart: unless-stopped
 
@@ -123,15 +121,14 @@ services:
     ports: ["127.0.0.1:15672:15672"]
     healthcheck:
       test: [CMD, rabbitmq-diagnostics, -q, check_port_connectivity]
-      interval: 15s
+      interval: 5s
       timeout: 10s
       start_period: 60s
-      start_interval: 3s
     stop_grace_period: 60s
     restart: unless-stopped
 
   collector:
-    image: otel/opentelemetry-collector:0.119.0
+    image: otel/opentelemetry-collector:0.147.0
     profiles: [observability]
     command: [--config=/etc/otelcol/config.yaml]
     volumes: ["./otel-collector.yaml:/etc/otelcol/config.yaml:ro"]

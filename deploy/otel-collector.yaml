@@ -1,4 +1,5 @@
 # Receive OTLP over gRPC and HTTP. Export traces to Tempo and metrics to Prometheus.
+# The names of the exporters need version 0.144 or later.
 receivers:
   otlp:
     protocols:
@@ -14,11 +15,11 @@ processors:
   batch: {}
 
 exporters:
-  otlp/tempo:
+  otlp_grpc/tempo:
     endpoint: tempo:4317
     tls:
       insecure: true
-  otlphttp/prometheus:
+  otlp_http/prometheus:
     endpoint: http://prometheus:9090/api/v1/otlp
 
 service:
@@ -26,8 +27,8 @@ service:
     traces:
       receivers: [otlp]
       processors: [memory_limiter, batch]
-      exporters: [otlp/tempo]
+      exporters: [otlp_grpc/tempo]
     metrics:
       receivers: [otlp]
       processors: [memory_limiter, batch]
-      exporters: [otlphttp/prometheus]
+      exporters: [otlp_http/prometheus]

@@ -9,9 +9,11 @@ distributor:
         grpc:
           endpoint: 0.0.0.0:4317
 
-compactor:
-  compaction:
-    block_retention: 48h
+# This is the only place for the retention that both Tempo 2 and Tempo 3 accept.
+overrides:
+  defaults:
+    compaction:
+      block_retention: 48h
 
 storage:
   trace:
