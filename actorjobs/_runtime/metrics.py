@@ -17,14 +17,13 @@ from actorjobs._engine.events import Subscriber
 from actorjobs._engine.services import Services
 from actorjobs._model.actors import RestartReason
 from actorjobs._model.claims import Claim, Settlement
-from actorjobs._model.run import Observation, RunState
+from actorjobs._model.run import RunState
 from actorjobs._store.admin.wait_reasons import WaitReason, measure_deadlocks
 from actorjobs._store.reports import Backlog
 from actorjobs._store.retention import Periods
 from actorjobs._tasks import Background, Periodic
 from actorjobs._worker.maintenance.retention import RETENTION_INTERVAL
 from actorjobs._worker.maintenance.task import MaintenanceTask
-from actorjobs.telemetry._conventions import Destination
 from actorjobs.telemetry._metrics import catalog as metrics
 from actorjobs.telemetry._metrics.instruments import Meters, Reading, Values
 from actorjobs.telemetry._metrics.runs import RunMetrics
@@ -61,14 +60,13 @@ class RuntimeMetrics(Subscriber):
         meters: Meters,
         services: Services,
         *,
+        runs: RunMetrics,
         worker: Callable[[], Worker | None],
         dropped: Callable[[], int],
-        destination: Destination,
-        tenants: Collection[str],
         retention: Periods,
     ) -> None:
         """Create the metrics. `dropped()` returns the total of dropped observations."""
-        self.runs = RunMetrics(meters, destination=destination, tenants=tenants)
+        self.runs = runs
         self._meters = meters
         self._store = services.store
         self._broker = services.notifier
@@ -146,9 +144,6 @@ class RuntimeMetrics(Subscriber):
 
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
         call_in_sampled_span(settlement.traceparent, self.runs.record_settlement, settlement, state)
-
-    def changed(self, change: Observation) -> None:
-        self.runs.record_change(change)
 
     async def _sample_forever(self) -> None:
         loop = asyncio.get_running_loop()

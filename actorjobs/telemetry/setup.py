@@ -16,26 +16,34 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
-from importlib.metadata import entry_points
-from typing import TYPE_CHECKING, Any, Final, Self
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from opentelemetry import metrics, trace
 
 from actorjobs.telemetry import _conventions as names
+from actorjobs.telemetry._exporters import create_exporters, list_requested_exporters
+from actorjobs.telemetry._globals import is_shut_down
 from actorjobs.telemetry._metrics.baseline import register_flushes
+from actorjobs.telemetry._provisional import ProvisionalProvider
 
 if TYPE_CHECKING:
+    from opentelemetry.sdk.metrics import MeterProvider
     from opentelemetry.sdk.metrics.export import MetricReader
     from opentelemetry.sdk.resources import Resource
+    from opentelemetry.sdk.trace import TracerProvider
 
 __all__ = ["Telemetry", "configure"]
 
 logger = logging.getLogger("actorjobs.telemetry")
 
+Provider = TypeVar("Provider", "TracerProvider", "MeterProvider")
+
 FLUSH_SECONDS: Final = 5.0
 """The time that an exiting process waits for spans and metrics to be exported."""
 
-_PROTOCOLS: Final = {"grpc": "otlp_proto_grpc", "http/protobuf": "otlp_proto_http"}
+MAX_PENDING_SPANS: Final = 32_768
+"""The default size of the export queue. A busy worker fills the SDK's 2,048 during one slow export."""
 
 _INSTANCE_SUFFIX: Final = secrets.token_hex(4)
 """A random part of the instance ID, because containers can share a hostname and a PID."""
@@ -109,12 +117,10 @@ def configure(*, service_name: str = names.SCOPE, readers: Sequence[MetricReader
             ...
         ```
     """
-    return _set_up(lambda: _set_up_traces(service_name), lambda: _set_up_metrics(service_name, readers))
-
-
-def configure_child(service_name: str) -> Telemetry:
-    """Configure tracing, but not metrics, in a worker's child process."""
-    return _set_up(lambda: _set_up_traces(service_name))
+    setup = ProviderSetup(service_name)
+    setup.set_up_traces()
+    setup.set_up_metrics(readers)
+    return Telemetry([provider.shutdown for provider in setup.providers])
 
 
 def build_instance_variables() -> dict[str, str]:
@@ -138,97 +144,106 @@ def current_service_name() -> str | None:
 _service_name: str | None = None
 
 
-def _set_up(*steps: Callable[[], list[Callable[[], object]]]) -> Telemetry:
-    shutdowns: list[Callable[[], object]] = []
-    if is_disabled():
-        return Telemetry(shutdowns)
-    for step in steps:
-        try:
-            shutdowns += step()
-        except ModuleNotFoundError as error:
-            logger.warning(MISSING_EXPORTER, error.name)
-            break
-        except Exception as error:
-            logger.warning("Failed to set up telemetry: %s: %s", type(error).__name__, error)
-    return Telemetry(shutdowns)
-
-
 def is_disabled() -> bool:
     """Return whether `OTEL_SDK_DISABLED` disables telemetry."""
     return os.environ.get("OTEL_SDK_DISABLED", "").strip().lower() == "true"
 
 
-def _set_up_traces(service_name: str) -> list[Callable[[], object]]:
-    if not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
-        return []
-    exporters = _create_exporters("traces")
-    if not exporters:
-        return []
-    from opentelemetry.sdk.trace import TracerProvider
-    from opentelemetry.sdk.trace.export import BatchSpanProcessor
+class ProviderSetup:
+    """The setup of the global providers that the application has left unset.
 
-    provider = TracerProvider(resource=_create_resource(service_name), shutdown_on_exit=False)
-    for exporter in exporters:
-        provider.add_span_processor(BatchSpanProcessor(exporter))
-    trace.set_tracer_provider(provider)
-    global _service_name
-    _service_name = service_name
-    return [provider.shutdown]
+    A worker and its children call `defer` before they enter `context=`, and set up
+    the signals afterward.
+    """
 
+    def __init__(self, service_name: str) -> None:
+        self.providers: list[TracerProvider | MeterProvider] = []
+        """The providers that this object has created."""
+        self._service_name = service_name
+        self._is_off = is_disabled()
+        self._traces = ProvisionalProvider(partial(self._create, self._create_tracer_provider))
 
-def _set_up_metrics(service_name: str, readers: Sequence[MetricReader]) -> list[Callable[[], object]]:
-    if not type(metrics.get_meter_provider()).__module__.startswith("opentelemetry.metrics"):
-        return []
-    exporters = _create_exporters("metrics")
-    if not (exporters or readers):
-        return []
-    from opentelemetry.sdk.metrics import MeterProvider
-    from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
+    def defer(self) -> None:
+        """Export spans from now on, but let the application install its own provider."""
+        if not self._is_off and _is_tracing_unset() and list_requested_exporters("traces"):
+            self._traces.install()
 
-    periodic = [PeriodicExportingMetricReader(exporter) for exporter in exporters]
-    resource = _create_resource(service_name)
-    provider = MeterProvider(resource=resource, metric_readers=[*readers, *periodic], shutdown_on_exit=False)
-    metrics.set_meter_provider(provider)
-    register_flushes(provider, [reader.force_flush for reader in periodic])
-    return [provider.shutdown]
+    def set_up_traces(self) -> None:
+        self._traces.withdraw()
+        if _is_tracing_unset() and self._traces.default is not None:
+            trace.set_tracer_provider(self._traces.default)
+            global _service_name
+            _service_name = self._service_name
 
+    def set_up_metrics(self, readers: Sequence[MetricReader]) -> None:
+        if type(metrics.get_meter_provider()).__module__.startswith("opentelemetry.metrics"):
+            provider = self._create(partial(self._create_meter_provider, readers))
+            if provider is not None:
+                metrics.set_meter_provider(provider)
 
-def _requested_exporters(signal: str) -> list[str]:
-    """Return the names of the exporters that the environment selects for a signal."""
-    endpoint_variable = f"OTEL_EXPORTER_OTLP_{signal.upper()}_ENDPOINT"
-    has_endpoint = bool(os.environ.get(endpoint_variable) or os.environ.get("OTEL_EXPORTER_OTLP_ENDPOINT"))
-    requested = os.environ.get(f"OTEL_{signal.upper()}_EXPORTER") or ("otlp" if has_endpoint else "none")
-    return [name for name in (part.strip() for part in requested.split(",")) if name and name != "none"]
-
-
-def _create_exporters(signal: str) -> list[Any]:
-    """Create the requested exporters, logging and skipping any that fail."""
-    exporters: list[Any] = []
-    for name in _requested_exporters(signal):
+    def _create(self, create_provider: Callable[[], Provider | None]) -> Provider | None:
+        """Return a new provider, or log the reason why it cannot be created."""
+        if self._is_off:
+            return None
         try:
-            exporters.append(_create_exporter(signal, name))
-        except ModuleNotFoundError:
-            raise
+            provider = create_provider()
+        except ModuleNotFoundError as error:
+            logger.warning(MISSING_EXPORTER, error.name)
+            self._is_off = True  # The other signal would repeat the warning.
+            return None
         except Exception as error:
-            logger.warning("Failed to create exporter %r for %s: %s: %s", name, signal, type(error).__name__, error)
-    return exporters
+            logger.warning("Failed to set up telemetry: %s: %s", type(error).__name__, error)
+            return None
+        if provider is not None:
+            self.providers.append(provider)
+        return provider
+
+    def _create_tracer_provider(self) -> TracerProvider | None:
+        exporters = create_exporters("traces")
+        if not exporters:
+            return None
+        from opentelemetry.sdk.trace import TracerProvider
+        from opentelemetry.sdk.trace.export import BatchSpanProcessor
+
+        provider = TracerProvider(resource=_create_resource(self._service_name), shutdown_on_exit=False)
+        queue_size = None if os.environ.get("OTEL_BSP_MAX_QUEUE_SIZE") else MAX_PENDING_SPANS
+        for exporter in exporters:
+            provider.add_span_processor(BatchSpanProcessor(exporter, max_queue_size=queue_size))
+        return provider
+
+    def _create_meter_provider(self, readers: Sequence[MetricReader]) -> MeterProvider | None:
+        exporters = create_exporters("metrics")
+        if not (exporters or readers):
+            return None
+        from opentelemetry.sdk.metrics import MeterProvider
+        from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
+
+        periodic = [PeriodicExportingMetricReader(exporter) for exporter in exporters]
+        resource = _create_resource(self._service_name)
+        provider = MeterProvider(resource=resource, metric_readers=[*readers, *periodic], shutdown_on_exit=False)
+        register_flushes(provider, [reader.force_flush for reader in periodic])
+        return provider
 
 
-def _create_exporter(signal: str, name: str) -> Any:
-    """Create an exporter. `otlp` uses the configured protocol, or gRPC by default."""
-    if name == "otlp":
-        signal_protocol = os.environ.get(f"OTEL_EXPORTER_OTLP_{signal.upper()}_PROTOCOL")
-        protocol = signal_protocol or os.environ.get("OTEL_EXPORTER_OTLP_PROTOCOL") or "grpc"
-        if protocol not in _PROTOCOLS:
-            raise ValueError(f"OTEL_EXPORTER_OTLP_PROTOCOL must be 'grpc' or 'http/protobuf', got {protocol!r}.")
-        name = _PROTOCOLS[protocol]
-    if name == "prometheus":
-        raise ValueError("The 'prometheus' exporter is not supported. Use `actorjobs worker --metrics-port` instead.")
-    for entry_point in entry_points(group=f"opentelemetry_{signal}_exporter", name=name):
-        return entry_point.load()()
-    if name.startswith("otlp"):
-        raise ModuleNotFoundError(name=f"the exporter {name!r}")
-    raise ValueError("No exporter with this name is installed.")
+def build_exit_flush(own: Sequence[TracerProvider | MeterProvider]) -> Telemetry:
+    """Return a handle that shuts down the providers in `own`, and flushes the application's.
+
+    The SDK relies on `atexit`, which a worker or its child may have to skip.
+    """
+    calls: list[Callable[[], object]] = [provider.shutdown for provider in own]
+    for provider in (trace.get_tracer_provider(), metrics.get_meter_provider()):
+        if provider not in own and hasattr(type(provider), "force_flush"):
+            calls.append(partial(_flush, provider))
+    return Telemetry(calls)
+
+
+def _flush(provider: Any) -> None:
+    if not is_shut_down(provider):
+        provider.force_flush()
+
+
+def _is_tracing_unset() -> bool:
+    return isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
 
 
 def _create_resource(service_name: str) -> Resource:

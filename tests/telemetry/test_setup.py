@@ -74,7 +74,7 @@ def test_environment_selects_the_enabled_signals(variables: dict[str, str], expe
     ("variables", "exporter"),
     [
         ({}, "grpc"),
-        ({"OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf"}, "http"),
+        ({"OTEL_EXPORTER_OTLP_PROTOCOL": "HTTP/Protobuf", "OTEL_TRACES_EXPORTER": "OTLP"}, "http"),
         ({"OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf", "OTEL_EXPORTER_OTLP_TRACES_PROTOCOL": "grpc"}, "grpc"),
     ],
 )

@@ -10,10 +10,7 @@ from actorjobs.errors import InvalidOption
 from actorjobs.telemetry.setup import configure
 
 SERVICE_NAME = "actorjobs-demo"
-HTTP_PORT = 4318
 FLUSH_SECONDS = 60.0
-MAX_PENDING_SPANS = 20_000
-"""Room for every span of the demo. The SDK's default of 2,048 could drop some."""
 
 
 class TraceExport(logging.Handler):
@@ -40,8 +37,5 @@ class TraceExport(logging.Handler):
 def _set_variables(url: str) -> None:
     if not url.startswith(("http://", "https://")):
         raise InvalidOption("Expected --otlp to be a URL such as http://localhost:4317.")
-    is_http = url.rstrip("/").endswith(f":{HTTP_PORT}")
     os.environ.pop("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", None)  # It would take precedence.
     os.environ.update(OTEL_EXPORTER_OTLP_ENDPOINT=url, OTEL_TRACES_EXPORTER="otlp", OTEL_METRICS_EXPORTER="none")
-    os.environ.setdefault("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf" if is_http else "grpc")
-    os.environ.setdefault("OTEL_BSP_MAX_QUEUE_SIZE", str(MAX_PENDING_SPANS))

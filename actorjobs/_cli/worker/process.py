@@ -42,7 +42,7 @@ from actorjobs._worker.subprocesses import stop_subprocesses
 from actorjobs.errors import InvalidOption, StoreUnavailable
 from actorjobs.telemetry._metrics.prometheus import MetricsServer
 from actorjobs.telemetry.logs import enable_loggers
-from actorjobs.telemetry.setup import Telemetry, build_instance_variables, configure, is_disabled
+from actorjobs.telemetry.setup import ProviderSetup, build_exit_flush, build_instance_variables, is_disabled
 
 if TYPE_CHECKING or platform.CAN_FORK:
     from actorjobs._isolation.parent.fork_server import prefork  # type: ignore[attr-defined, unused-ignore]
@@ -153,11 +153,19 @@ def take_parent_pipe() -> int | None:
 
 
 def _run_worker(runtime: Runtime, options: WorkerOptions, notifier: SystemdNotifier, parent_pipe: int | None) -> int:
-    # This must precede opening the runtime, which records metrics only if there is a reader.
     server = None if options.metrics_port is None else MetricsServer(port=options.metrics_port)
-    if server is not None and is_disabled():
-        logger.warning("--metrics-port will serve no metrics because OTEL_SDK_DISABLED=true")
-    telemetry = configure(service_name=options.service_name, readers=[] if server is None else [server.start()])
+    if server is not None:
+        if is_disabled():
+            logger.warning("--metrics-port will serve no metrics because OTEL_SDK_DISABLED=true")
+        server.start()
+    telemetry = ProviderSetup(options.service_name)
+
+    def set_up_telemetry() -> None:
+        telemetry.set_up_traces()
+        telemetry.set_up_metrics([] if server is None else [server.create_reader()])
+
+    telemetry.defer()
+    runtime._options.after_app_startup.append(set_up_telemetry)  # pyright: ignore[reportPrivateUsage]
     try:
         return _run_loop(_WorkerProcess(runtime, options, telemetry, notifier).run(parent_pipe))
     finally:
@@ -241,7 +249,7 @@ class _InterruptRestorer(Subscriber):
 
 class _WorkerProcess:
     def __init__(
-        self, runtime: Runtime, options: WorkerOptions, telemetry: Telemetry, notifier: SystemdNotifier
+        self, runtime: Runtime, options: WorkerOptions, telemetry: ProviderSetup, notifier: SystemdNotifier
     ) -> None:
         self._runtime = runtime
         self._options = options
@@ -283,8 +291,10 @@ class _WorkerProcess:
             await self._wait_until_done()
             if self._options.burst:
                 await self._log_backlog()
-            async with self._telemetry:
+            try:
                 status = await self._drain()
+            finally:
+                await self._flush_telemetry()
             if self._options.burst:
                 totals.log()
             if worker is not None and worker.exit_settlements.pending:
@@ -306,14 +316,22 @@ class _WorkerProcess:
                 raise
             task.uncancel()
             return False
+        except Exception:
+            self._opening_task = None  # A signal must not cancel the flush.
+            await self._flush_telemetry()
+            raise
         finally:
             self._opening_task = None
         return True
 
     async def _abort_startup(self) -> int:
-        async with self._telemetry:
-            logger.info("Worker stopped during startup")
+        logger.info("Worker stopped during startup")
+        await self._flush_telemetry()
         return EXIT_FORCED if self._is_forced else 0
+
+    async def _flush_telemetry(self) -> None:
+        async with build_exit_flush(self._telemetry.providers):
+            pass  # Exiting the block flushes in a thread.
 
     def _set_startup_deadline(self) -> None:
         """Exit after the grace period if the canceled startup has not ended.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, NoReturn, Self
@@ -32,8 +32,7 @@ from actorjobs._support.url_source import load_urls, parse_url_argument
 from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs.config import load_settings
 from actorjobs.errors import InvalidOption, NoRuntime, StoreRequired
-from actorjobs.telemetry._metrics.instruments import get_meters
-from actorjobs.telemetry._metrics.runs import RunMetrics
+from actorjobs.telemetry._metrics.runs import LateRunMetrics
 from actorjobs.telemetry._tracing.tracer import Tracer, open_tracing
 
 if TYPE_CHECKING:
@@ -46,7 +45,7 @@ class _Session:
 
     publisher: JobPublisher
     tracer: Tracer
-    metrics: RunMetrics | None
+    metrics: LateRunMetrics
     loop: asyncio.AbstractEventLoop
 
 
@@ -134,8 +133,7 @@ class Producer(DispatchMixin, Dispatcher):
         publisher = new_job_publisher(settings)
         destination = get_destination(settings)
         tracer = open_tracing(self._tracer_provider, destination=destination, get_definition=lambda _job: None)
-        meters = get_meters(self._meter_provider)
-        metrics = None if meters is None else RunMetrics(meters, destination=destination)
+        metrics = LateRunMetrics(self._meter_provider, destination=destination)
         self._opened = _Session(publisher=publisher, tracer=tracer, metrics=metrics, loop=portal_loop())
         try:
             await publisher.open()
@@ -231,8 +229,7 @@ class Producer(DispatchMixin, Dispatcher):
         # Raise now what would otherwise make the worker reject the message.
         to_stored_fields(validate_envelope(envelope, None))
         accepted = Accepted(run_id=envelope.id, existing=False)
-        metrics = session.metrics
-        measure = nullcontext(list[Accepted]()) if metrics is None else metrics.measure_dispatch([envelope])
+        measure = session.metrics.measure_dispatch([envelope])
         with session.tracer.trace_dispatch([envelope]) as [traced], measure as results:
             await session.publisher.publish(traced.queue, JobMessage.from_envelope(traced, now=datetime.now(UTC)))
             results.append(accepted)

@@ -168,8 +168,7 @@ _meters: dict[int, tuple[Meters, object]] = {}
 def get_meters(provider: MeterProvider | None) -> Meters | None:
     """Return the instruments of this provider, or of the global provider.
 
-    Return `None` if no SDK is configured or the provider fails. A runtime calls this
-    when it opens.
+    Return `None` if no SDK is configured or the provider fails.
     """
     try:
         return _get_or_create_meters(get_meter_provider() if provider is None else provider)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import sys
 import threading
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from opentelemetry.metrics import get_meter_provider
@@ -14,7 +15,7 @@ from actorjobs.errors import InvalidOption
 from actorjobs.telemetry._metrics.instruments import get_meters
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Generator
     from wsgiref.simple_server import WSGIServer
     from wsgiref.types import WSGIApplication
 
@@ -31,22 +32,14 @@ class MetricsServer:
         self.port = port
         self._serving: tuple[WSGIServer, threading.Thread] | None = None
 
-    def start(self) -> MetricReader:
-        """Start the server, and return its metric reader.
-
-        If the process already has a meter provider, as under `opentelemetry-instrument`,
-        the reader is added to that provider. Otherwise, pass it to a new provider.
+    def start(self) -> None:
+        """Start the server.
 
         Raises:
-            InvalidOption: The port is unavailable, the `otel` extra is missing, or the
-                reader cannot be added to the existing meter provider.
+            InvalidOption: The port is unavailable, or the `otel` extra is missing.
         """
-        add_reader = _find_add_reader()  # This must precede the import of the exporter.
-        try:
-            from opentelemetry.exporter.prometheus import PrometheusMetricReader
+        with _requiring_extra():
             from prometheus_client import make_wsgi_app  # pyright: ignore[reportUnknownVariableType]
-        except ModuleNotFoundError as error:
-            raise InvalidOption(f"Prometheus metrics require {error.name}. Install actorjobs[otel].") from None
         try:
             listener = listen_on_all_interfaces(self.port)
         except OSError as error:
@@ -55,6 +48,20 @@ class MetricsServer:
         thread = threading.Thread(target=server.serve_forever, name="actorjobs-metrics", daemon=True)
         thread.start()
         self._serving = server, thread
+
+    def create_reader(self) -> MetricReader:
+        """Return the reader whose metrics are served.
+
+        If the process already has a meter provider, as under `opentelemetry-instrument`,
+        the reader is added to that provider. Otherwise, pass it to a new provider.
+
+        Raises:
+            InvalidOption: The `otel` extra is missing, or the reader cannot be added to
+                the existing meter provider.
+        """
+        add_reader = _find_add_reader()  # This must precede the import of the exporter.
+        with _requiring_extra():
+            from opentelemetry.exporter.prometheus import PrometheusMetricReader
         # The reader uses the global registry, so the application's own
         # `prometheus_client` metrics are served too.
         reader = PrometheusMetricReader()
@@ -69,6 +76,14 @@ class MetricsServer:
             server.shutdown()
             server.server_close()
             thread.join(1.0)
+
+
+@contextmanager
+def _requiring_extra() -> Generator[None]:
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        raise InvalidOption(f"Prometheus metrics require {error.name}. Install actorjobs[otel].") from None
 
 
 def _find_add_reader() -> Callable[[MetricReader], None] | None:

@@ -35,6 +35,7 @@ reader = InMemoryMetricReader()
 metrics.set_meter_provider(MeterProvider([reader]))
 server = MetricsServer(port=int(sys.argv[1]))
 server.start()
+server.create_reader()
 get_meters(None).count(RETRIES, ("work", "test:work"), 3)
 assert fetch(f"http://127.0.0.1:{server.port}/metrics").count("actorjobs_retries_total{") == 1
 assert "actorjobs.retries" in reader.get_metrics_data().to_json()
@@ -60,7 +61,7 @@ def test_meter_provider_that_cannot_add_a_reader_is_rejected(monkeypatch: pytest
     monkeypatch.delattr(MeterProvider, "add_metric_reader", raising=False)
     monkeypatch.delitem(sys.modules, "opentelemetry.exporter.prometheus", raising=False)
     with pytest.raises(InvalidOption, match=r"opentelemetry-sdk 1\.43 or later"):
-        metrics_prometheus.MetricsServer(port=free_port()).start()
+        metrics_prometheus.MetricsServer(port=free_port()).create_reader()
 
 
 def test_second_prometheus_exporter_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -68,17 +69,15 @@ def test_second_prometheus_exporter_is_rejected(monkeypatch: pytest.MonkeyPatch)
 
     provider = MeterProvider(metric_readers=[PrometheusMetricReader()])
     monkeypatch.setattr("opentelemetry.metrics._internal._METER_PROVIDER", provider)
-    port = free_port()
     with pytest.raises(InvalidOption, match="must be the only Prometheus exporter"):
-        metrics_prometheus.MetricsServer(port=port).start()
+        metrics_prometheus.MetricsServer(port=free_port()).create_reader()
     provider.shutdown()
-    with pytest.raises(OSError, match="refused"):
-        fetch(f"http://127.0.0.1:{port}/metrics")
 
 
 def test_server_serves_metrics_until_stopped() -> None:
     server = metrics_prometheus.MetricsServer(port=free_port())
-    reader = server.start()
+    server.start()
+    reader = server.create_reader()
     provider = MeterProvider(metric_readers=[reader])
     meters = get_meters(provider)
     assert meters is not None
