@@ -13,7 +13,7 @@ from typing import Any
 
 from opentelemetry import trace
 
-from actorjobs.telemetry._globals import set_temporary_tracer_provider
+from actorjobs._compat.opentelemetry import set_temporary_tracer_provider
 
 
 class ProvisionalProvider(trace.ProxyTracerProvider):

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from opentelemetry import metrics, trace
 
+from actorjobs._compat.opentelemetry import is_shut_down
 from actorjobs.telemetry import _conventions as names
 from actorjobs.telemetry._exporters import create_exporters, list_requested_exporters
-from actorjobs.telemetry._globals import is_shut_down
 from actorjobs.telemetry._metrics.baseline import register_flushes
 from actorjobs.telemetry._provisional import ProvisionalProvider
 

@@ -80,6 +80,12 @@ async def test_embedded_worker_uses_late_providers(tmp_path: Path, startup: Star
     assert startup.spans == {"send late:ping", "process late:ping"}
 
 
+async def test_running_worker_traces_with_a_late_provider(tmp_path: Path, startup: Startup) -> None:
+    async with aj.Runtime(store=f"sqlite:///{tmp_path}/jobs.db", jobs=[ping]), startup.run():
+        await (await ping.dispatch()).result(timeout=TIMEOUT_SECONDS)
+    assert startup.spans == {"send late:ping", "process late:ping"}
+
+
 async def test_client_uses_late_providers(tmp_path: Path, startup: Startup) -> None:
     runtime = aj.Runtime(store=f"sqlite:///{tmp_path}/jobs.db", jobs=[ping])
     async with lifespan(runtime, startup.run)(object()):

@@ -47,7 +47,6 @@ class ProcessPool:
         self._dispatcher = dispatcher
         self._setup = setup
         self._services = services
-        self._tracer = services.tracer if services.tracer.is_on else None
         self._loop = asyncio.get_running_loop()
         self._spawning: set[asyncio.Task[ChildProcess]] = set()
         self._children: set[ChildProcess] = set()
@@ -71,7 +70,8 @@ class ProcessPool:
         """
         handler = RequestHandler(attempt, self._dispatcher, self._services)
         try:
-            trace = None if self._tracer is None else self._tracer.inject_context()
+            tracer = self._services.tracer
+            trace = tracer.inject_context() if tracer.is_on else None
             message, *members = (
                 encode_attempt_message(definition, run, jitter=self._services.random.random(), trace=trace)
                 for run in (attempt, *attempt.members)
