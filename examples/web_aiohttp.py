@@ -40,20 +40,21 @@ async def create_order_in_thread(request: web.Request) -> web.Response:
 
 
 async def get_run(request: web.Request) -> web.Response:
-    # Anyone who knows the ID can read the run. In production, use Runtime(policy=aj.TenantIsolation()).
-    run = await runtime.runs.get(request.match_info["id"])
+    run_id = request.match_info["id"]
+    try:
+        run = await runtime.runs.get(run_id)
+    except (aj.RunNotFound, aj.PolicyDenied):  # Don't reveal that another tenant's run exists.
+        raise web.HTTPNotFound(text=f"Run {run_id} does not exist.") from None
     return web.json_response({"state": run.state, "tenant": run.tenant, "trace": run.trace_id, "result": run.result})
 
 
 @web.middleware
 async def handle_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Report an invalid payload or an unknown run to the client."""
+    """Report an invalid payload to the client."""
     try:
         return await handler(request)
     except (ValidationError, aj.PayloadInvalid) as error:
         raise web.HTTPUnprocessableEntity(text=str(error)) from None
-    except aj.RunNotFound as error:
-        raise web.HTTPNotFound(text=str(error)) from None
 
 
 def resolve_tenant(request: web.Request) -> str | None:

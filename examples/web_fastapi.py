@@ -75,11 +75,10 @@ def create_order_in_thread(order: Order) -> dict[str, str]:
 
 @app.get("/runs/{run_id}")
 async def get_run(run_id: str) -> dict[str, Any]:
-    # Anyone who knows the ID can read the run. In production, use Runtime(policy=aj.TenantIsolation()).
     try:
         run = await runtime.runs.get(run_id)
-    except aj.RunNotFound as error:
-        raise HTTPException(404, str(error)) from None
+    except (aj.RunNotFound, aj.PolicyDenied):  # Don't reveal that another tenant's run exists.
+        raise HTTPException(404, f"Run {run_id} does not exist.") from None
     return {"state": run.state, "tenant": run.tenant, "trace": run.trace_id, "result": run.result}
 
 

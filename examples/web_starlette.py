@@ -45,14 +45,17 @@ def create_order_in_thread(request: Request) -> JSONResponse:
 
 
 async def get_run(request: Request) -> JSONResponse:
-    # Anyone who knows the ID can read the run. In production, use Runtime(policy=aj.TenantIsolation()).
-    run = await runtime.runs.get(request.path_params["id"])
+    run_id = request.path_params["id"]
+    try:
+        run = await runtime.runs.get(run_id)
+    except (aj.RunNotFound, aj.PolicyDenied):  # Don't reveal that another tenant's run exists.
+        return JSONResponse({"error": f"Run {run_id} does not exist."}, status_code=404)
     return JSONResponse({"state": run.state, "tenant": run.tenant, "trace": run.trace_id, "result": run.result})
 
 
 def handle_errors(_request: Request, error: Exception) -> JSONResponse:
-    """Report an invalid payload or an unknown run to the client."""
-    return JSONResponse({"error": str(error)}, status_code=404 if isinstance(error, aj.RunNotFound) else 422)
+    """Report an invalid payload to the client."""
+    return JSONResponse({"error": str(error)}, status_code=422)
 
 
 def resolve_tenant(request: HTTPConnection) -> str | None:
@@ -81,7 +84,6 @@ app = Starlette(
     exception_handlers={
         ValidationError: handle_errors,
         aj.PayloadInvalid: handle_errors,
-        aj.RunNotFound: handle_errors,
     },
     middleware=[Middleware(TraceMiddleware), Middleware(TenantMiddleware, resolve=resolve_tenant)],
 )

@@ -114,9 +114,10 @@ class Batches:
         if key is not None:
             key = check_text(key, "the batch key", max_length=255)
         tenant = current_tenant() if tenant is None else check_tenant(tenant)
-        await self._guard.require("read", "batch", tenant=tenant)
-        if outer is not None:
-            await authorize_batch(self._guard, self._store, outer.id)
+        if self._guard.has_policy:
+            await self._guard.require("read", "batch", tenant=tenant)
+            if outer is not None:
+                await authorize_batch(self._guard, self._store, outer.id)
         tenants = resolve_batch_tenants(tenant)
         handler = running_context() if key is None else None
         signature = ""
@@ -143,6 +144,7 @@ class Batches:
 
         batch_id, is_resumed = await enter()
         batch = Batch(batch_id, self._dispatcher, tenants, resumed=is_resumed)
+        batch._is_own = True
         if is_resumed:
             prior = _PriorDispatches(self._store, batch, enter=enter)
             batch._match_prior = prior.match
@@ -391,7 +393,9 @@ class Batches:
             adopted_ids = await self._store.batches.list_adopted_runs(batch_id, intermediate=intermediate)
             adopted = await self._store.runs.get_existing(adopted_ids)
             runs += [run for run in adopted if run.state is state]
-        return [run for run in runs if await self._guard.may_read(run)], page.cursor
+        tenants = await self._store.batches.tenants([batch_id]) if self._guard.default_scope else {}
+        with self._guard.including_parts(tenants.get(batch_id)):
+            return [run for run in runs if await self._guard.may_read(run)], page.cursor
 
     async def cancel(self, batch_id: str, *, reason: str | None = None) -> BatchInfo:
         """Cancel a batch with its runs and nested batches.
@@ -431,13 +435,15 @@ class Batches:
         dependent_reason = f"it waited for {batch_id}, which was canceled" + (f": {reason}" if reason else "")
         cancellations = self._runs._cancellations
         notes: list[str] = []
-        with suppress_entries():
+        with suppress_entries(), self._guard.including_parts(info.tenant):
+            scope = self._guard.default_scope
+            tenants = None if scope is None else (scope, "")  # The caller's queries omit the runs without a tenant.
             for run_id in await self._store.dependencies.list_dependents(batch_id):
                 await cancellations.cancel_dependent(run_id, batch_id, dependent_reason)
             for child_id in await self._store.batches.list_unfinished_children(batch_id):
                 notes += await self._cancel(child_id, reason=reason, source_id=source_id)
             for group_id in (batch_id, callback_batch_id("then", batch_id)):
-                plan = build_plan({"batch": group_id}, possible=CANCELABLE, default=CANCELABLE)
+                plan = build_plan({"batch": group_id, "tenant": tenants}, possible=CANCELABLE, default=CANCELABLE)
                 notes += (await cancellations.cancel_planned(plan, reason, batch_id=source_id)).notes
         return notes
 
@@ -472,6 +478,7 @@ class Batches:
         reason = check_string(reason, "reason")
         await self._audit.record_start("retry", f"batch {batch_id}", reason=reason, tenant=info.tenant)
         async with AsyncExitStack() as holds:
+            holds.enter_context(self._guard.including_parts(info.tenant))
             retry = await self._store.batches.plan_retry(batch_id)
             for nested_id in retry.resumed_ids[1:]:
                 await self._guard.require("retry", "batch", tenant=(await self.get(nested_id)).tenant)

@@ -465,7 +465,7 @@ class Bulk:
     async def _fetch(self, plan: Plan, run_ids: Sequence[str]) -> Mapping[str, Run]:
         """Fetch the runs that are still in one of the plan's states, by ID."""
         # Only a policy reads the contents.
-        found = await self._store.runs.get_existing(run_ids, omit_large=not self._guard.is_enabled)
+        found = await self._store.runs.get_existing(run_ids, omit_large=not self._guard.has_policy)
         return {run.id: run for run in found if run.state in (plan.where.state or ())}
 
     async def _list_ordered(self, plan: Plan) -> Sequence[str]:

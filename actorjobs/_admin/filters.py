@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, TypeAlias, TypedDict, TypeVar, cast
 
 from actorjobs._jobs.policy import Guard
-from actorjobs._model.run import ExactJobs, RunFilter, RunState, expand_jobs, only_name
+from actorjobs._model.run import ExactJobs, RunFilter, RunState, as_names, expand_jobs, only_name
 from actorjobs._store.search.terms import parse_search_terms
 from actorjobs._store.store import Store
 from actorjobs._support.validation import Tenant, normalize_name, normalize_tenant
@@ -132,9 +132,9 @@ async def authorize_filter(guard: Guard, criteria: Criteria) -> RunFilter:
 
 
 async def authorize_listing(guard: Guard, where: RunFilter) -> RunFilter:
-    """Return the filter to use, which the policy may limit to the caller's tenant.
+    """Return the filter to use, which the guard may limit to the caller's tenant.
 
-    A criterion with several names requires access to any name.
+    With a policy, a criterion with several names requires access to any name.
 
     Raises:
         PolicyDenied: The policy does not allow listing these runs.
@@ -145,7 +145,8 @@ async def authorize_listing(guard: Guard, where: RunFilter) -> RunFilter:
         scope = await guard.find_scope("run", job=job, queue=queue)
         if scope is not None:
             where = replace(where, tenant=(scope,))
-    await guard.require("read", "run", tenant=only_name(where.tenant), job=job, queue=queue)
+    for tenant in [only_name(where.tenant)] if guard.has_policy else as_names(where.tenant):
+        await guard.require("read", "run", tenant=tenant, job=job, queue=queue)
     return where
 
 

@@ -133,7 +133,7 @@ class MessageSender:
         guard = self._guard
         if isinstance(recipient, RunKey):
             definition = self._jobs.get(recipient.job)
-            run_id = await self._inbox.find_by_key(recipient) if guard.is_enabled else None
+            run_id = await self._inbox.find_by_key(recipient) if guard.has_policy else None
             if run_id is None:
                 await guard.require_on("send", recipient)
                 return definition

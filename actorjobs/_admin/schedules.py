@@ -107,12 +107,16 @@ class Schedules:
         """List all schedules in order of name.
 
         Returns:
-            The schedules that the policy allows reading.
+            The schedules that the policy allows reading. Without a policy, a tenant gets
+            only its own.
 
         Raises:
             StoreUnavailable: The store is unavailable.
         """
         schedules = await self._store.schedules.list()
+        scope = self._guard.default_scope
+        if scope is not None:
+            return [schedule for schedule in schedules if (schedule.tenant or "") == scope]
         return [schedule for schedule in schedules if await self._guard.may_read(schedule, "schedule")]
 
     async def get(self, name: str) -> ScheduleInfo:

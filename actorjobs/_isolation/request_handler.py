@@ -21,6 +21,7 @@ from actorjobs._jobs.durable.context import DurableContext, get_journal
 from actorjobs._jobs.handler.context import get_internals
 from actorjobs._jobs.handler.logs import RawLine
 from actorjobs._jobs.middleware import has_applied_middleware
+from actorjobs._jobs.own_work import marking_own_work
 from actorjobs._model.run import Accepted, Envelope, RunState
 from actorjobs._model.streams import Source
 from actorjobs.errors import ProcessDied
@@ -67,6 +68,10 @@ class RequestHandler:
         Raises:
             KeyError: The request's method is unknown.
         """
+        with marking_own_work(request.get("is_own_work", False)):
+            return await self._perform(request)
+
+    async def _perform(self, request: Message) -> Any:
         match request["method"]:
             case "progress":
                 return await self._ctx.progress(request["fraction"], request["message"])

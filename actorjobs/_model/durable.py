@@ -137,6 +137,7 @@ class Wait(NamedTuple):
         is_new: Whether the entry has not been recorded yet.
         is_due: Whether the wait times out if nothing has arrived.
         is_cancelable: Whether the wait must stay pending if the run is being canceled.
+        own_runs: The `runs` whose handles come from the handler's own dispatches.
     """
 
     entry: Entry
@@ -145,6 +146,7 @@ class Wait(NamedTuple):
     is_new: bool
     is_due: bool
     is_cancelable: bool
+    own_runs: tuple[str, ...] = ()
 
 
 class WaitResult(NamedTuple):

@@ -12,7 +12,7 @@ from actorjobs._model.run import Envelope, parse_batch_id
 
 def new_authorizer(services: Services) -> Authorizer | None:
     """Return the engine's `Authorizer`, or `None` if the runtime has no policy."""
-    return partial(_authorize, services) if services.guard.is_enabled else None
+    return partial(_authorize, services) if services.guard.has_policy else None
 
 
 async def _authorize(services: Services, envelope: Envelope) -> None:

@@ -31,7 +31,7 @@ from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.batch import Batch, Callbacks
 from actorjobs._jobs.dispatch.envelopes import Envelopes, shared_views
-from actorjobs._jobs.dispatch.request import Dispatchable, DispatchMixin, RunHandle, build_request
+from actorjobs._jobs.dispatch.request import Dispatchable, DispatchMixin, RunHandle, as_own, build_request
 from actorjobs._jobs.dispatch.routing import (
     Dispatcher,
     close_dispatcher,
@@ -187,7 +187,8 @@ class Runtime(DispatchMixin, Dispatcher):
                 receive its value as `ctx.app`. Context variables that it sets reach
                 handlers, their middleware, and actors.
             defaults: Default options for the registered jobs.
-            policy: The authorization policy for dispatching and managing runs.
+            policy: The authorization policy for dispatching and managing runs. By
+                default, a tenant cannot read or change the data of other tenants.
             encryption: The keys that encrypt stored payloads, results, and errors.
                 Defaults to the `encryption_keys` setting.
             middleware: The middleware that wraps every attempt, outermost first.
@@ -575,12 +576,14 @@ class Runtime(DispatchMixin, Dispatcher):
         jobs = {envelope.job for envelope in views}
         decoders = {job: self._registry.decoder(job) for job in jobs}
         return [
-            RunHandle(
-                result.run_id,
-                job=envelope.job,
-                decode=decoders[envelope.job],
-                dispatcher=source,
-                existing=result.existing,
+            as_own(
+                RunHandle(
+                    result.run_id,
+                    job=envelope.job,
+                    decode=decoders[envelope.job],
+                    dispatcher=source,
+                    existing=result.existing,
+                )
             )
             for result, envelope in zip(accepted, views, strict=True)
         ]

@@ -187,8 +187,9 @@ class StoredJournal:
             PolicyDenied: The handler may not read a run that it waits for.
         """
         guard = self._services.guard
-        if guard.is_enabled and wait.runs:
-            lookups = (self._services.look_up(self._writer.find_runs, run_id) for run_id in wait.runs)
+        checked_ids = wait.runs if guard.has_policy else set(wait.runs) - set(wait.own_runs)
+        if checked_ids and guard.is_enabled:
+            lookups = (self._services.look_up(self._writer.find_runs, run_id) for run_id in checked_ids)
             for run in await asyncio.gather(*lookups):
                 if run is not None:
                     await guard.require_on("read", run)

@@ -27,12 +27,13 @@ from starlette.types import Message, Receive, Scope, Send
 from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._admin.operators.redaction import RedactorRegistry
 from actorjobs._admin.retries import including_only
-from actorjobs._jobs.tenant import marking_anonymous
+from actorjobs._jobs.own_work import marking_own_work
+from actorjobs._jobs.tenant import current_tenant, marking_anonymous
 from actorjobs._model.principal import Via, acting_as
 from actorjobs._model.run import shorten_id
 from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._support.clock import Duration, seconds
-from actorjobs.errors import ActorJobsError, InvalidOption, RunNotFound
+from actorjobs.errors import ActorJobsError, InvalidOption, PolicyDenied, RunNotFound
 from actorjobs.web._api import endpoints as api
 from actorjobs.web._api import openapi
 from actorjobs.web._auth.permissions import (
@@ -45,6 +46,7 @@ from actorjobs.web._auth.permissions import (
     require_path,
     resolve_user,
 )
+from actorjobs.web._auth.scope import UserDenied
 from actorjobs.web._auth.sessions import SESSION_COOKIE, LoginThrottle, Sessions, is_https
 from actorjobs.web._cache import QueryCache
 from actorjobs.web._data import AppState
@@ -255,7 +257,8 @@ class Dashboard:
             scope = _fix_litestar_scope(scope)
         if scope["type"] == "http" and scope["path"] == scope.get("root_path"):
             scope = {**scope, "path": f"{scope['path']}/"}
-        with marking_anonymous(False):  # The dashboard authenticates its own users.
+        # The dashboard authenticates and scopes its own users, so only a policy may confine it further.
+        with marking_anonymous(False), marking_own_work(True):
             await self._app(scope, receive, send_with_headers if scope["type"] == "http" else send)
 
     def close_streams(self) -> None:
@@ -307,7 +310,10 @@ class Dashboard:
                 return response
             except ActorJobsError as error:
                 return await ctx.render.page(
-                    "error.html", status=http_status(error), title=_error_title(path, error), error_message=str(error)
+                    "error.html",
+                    status=http_status(error),
+                    title=_error_title(path, error),
+                    error_message=_describe_error(error),
                 )
 
         return respond
@@ -331,7 +337,7 @@ class Dashboard:
                 with _acting_as_user(ctx, "api"):
                     return api.json_response(await endpoint.handler(ctx))
             except ActorJobsError as error:
-                return api.problem_response(http_status(error), str(error))
+                return api.problem_response(http_status(error), _describe_error(error))
 
         return respond
 
@@ -425,6 +431,13 @@ def _acting_as_user(ctx: RequestContext, via: Via) -> Generator[None]:
     """Attribute the changes in a block to the user, and keep retries within the user's scope."""
     with acting_as(ctx.user.name, via=via), including_only(ctx.scope.contains):
         yield
+
+
+def _describe_error(error: ActorJobsError) -> str:
+    """Return the error's message, with the remedy if the policy has confined the request to its tenant."""
+    if isinstance(error, PolicyDenied) and not isinstance(error, UserDenied) and current_tenant() is not None:
+        return f"{error} To manage all tenants, mount the dashboard outside the tenant middleware."
+    return str(error)
 
 
 def _error_title(path: str, error: ActorJobsError) -> str:

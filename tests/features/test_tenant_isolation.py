@@ -1,4 +1,4 @@
-"""Every public operation under `TenantIsolation`, as a tenant, an anonymous request, and an operator."""
+"""Every public operation under `TenantIsolation` and the default rule, for each kind of caller."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from sqlalchemy import NullPool, create_engine
 
 import actorjobs as aj
 from actorjobs import admin
-from actorjobs._jobs.tenant import request_tenant
+from actorjobs._jobs.tenant import is_anonymous, request_tenant
 from actorjobs._model.run import shorten_id
 from actorjobs.errors import PolicyDenied
 from tests.conftest import MakeRuntime
@@ -191,10 +191,11 @@ async def count_in_group(api: aj.Runtime, **criteria: Any) -> int:
 
 
 async def count_changes(api: aj.Runtime, **criteria: Any) -> int:
-    """Count the dead letters that `tail` reports until it reaches the last, which is acme's."""
+    """Count the dead letters that `tail` reports until it reaches the last, which is acme's or the caller's."""
+    last = None if is_anonymous() else "acme"
     changes = api.runs.tail(state="dead_lettered", since=LONG_AGO, **criteria)
     seen = [await anext(changes)]
-    while seen[-1].tenant != "acme":
+    while seen[-1].tenant != last:
         seen.append(await anext(changes))
     await changes.aclose()  # type: ignore[attr-defined]
     return len(seen)
@@ -230,6 +231,9 @@ QUERIES: dict[str, Callable[..., Awaitable[int]]] = {
     "Privacy.erase": lambda api, **scope: found(api.privacy.erase(SUBJECT, **scope)),
 }
 """The operations that select runs. Each returns the number of owners whose run it reached."""
+
+DISPATCHES = {name for name in OPEN_TO_ANONYMOUS | OWNER_ONLY if name.startswith(("Runtime.", "Batch."))}
+"""The dispatches, and the methods of a handle that one has returned. The default rule allows them for any owner."""
 
 TESTED_SEPARATELY = {"Runs.find", "Batches.list", "Schedules.list"}
 LOCAL = {
@@ -280,6 +284,89 @@ async def test_operations_on_one_owners_data(make_runtime: MakeRuntime, runs_url
                 owned = await Owned.create(runtime, owner)
                 with acting(caller):
                     await operation(runtime, owned)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("caller", ["acme", "anonymous"])
+async def test_default_rule_protects_only_other_tenants_data(
+    make_runtime: MakeRuntime, runs_url: str, caller: str
+) -> None:
+    operations = OPEN_TO_ANONYMOUS | OWNER_ONLY
+    async with make_runtime(work).client() as runtime:
+        for owner in OWNERS:
+            allowed = operations.keys() if owner in (None, caller) else DISPATCHES
+            owned = await Owned.create(runtime, owner)
+            before = dump(runs_url)
+            for name in operations.keys() - allowed:
+                with acting(caller), suppress(PolicyDenied):
+                    await operations[name](runtime, owned)
+                    pytest.fail(f"{name} reached the data of {owner}")
+            assert dump(runs_url) == before
+            for name in allowed:
+                owned = await Owned.create(runtime, owner)
+                with acting(caller):
+                    await operations[name](runtime, owned)
+
+
+@pytest.mark.parametrize("caller", ["acme", "anonymous"])
+async def test_default_rule_lets_anyone_manage_the_namespace(make_runtime: MakeRuntime, caller: str) -> None:
+    async with make_runtime(work, encryption=aj.Keys(aj.Keys.generate())).client() as runtime:
+        for operation in OPERATOR_ONLY.values():
+            with acting(caller):
+                await operation(runtime)
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize(("caller", "own"), [("acme", "acme"), ("anonymous", None)])
+async def test_default_rule_limits_queries(make_runtime: MakeRuntime, caller: str, own: str | None) -> None:
+    async with make_runtime(work) as runtime:
+        for owner in sorted(OWNERS, key=lambda owner: owner == own):
+            await runtime.runs.wait((await work.options(tenant=owner).dispatch("invalid")).id, 60)
+    async with make_runtime(work).client() as runtime:
+        for name, query in QUERIES.items():
+            await runtime.runs.delete_many(state=["scheduled", "queued"])
+            for owner in OWNERS:
+                await work.options(tenant=owner, delay=3600).dispatch()
+            with acting(caller):
+                with pytest.raises(PolicyDenied) if "Privacy" in name and own is None else nullcontext():
+                    assert await query(runtime) == 1, name
+                for others in ("globex", [own or "", "globex"]):
+                    with pytest.raises((PolicyDenied, aj.InvalidOption) if "Privacy" in name else PolicyDenied):
+                        await query(runtime, tenant=others)
+
+
+@pytest.mark.parametrize(("caller", "own"), [("acme", "acme"), ("anonymous", None)])
+async def test_default_rule_limits_lists_keys_and_short_ids(
+    make_runtime: MakeRuntime, caller: str, own: str | None
+) -> None:
+    async with make_runtime(work).client() as runtime:
+        for owner in OWNERS:
+            owned = await Owned.create(runtime, owner)
+            await work.options(tenant=owner, idempotency_key="reminder").dispatch()
+        with acting(caller):
+            assert [schedule.tenant for schedule in await runtime.schedules.list()] == [own]
+            assert [batch.tenant for batch in await runtime.batches.list()] == [own]
+            with pytest.raises(aj.RunNotFound):
+                await runtime.runs.find(shorten_id(owned.waiting))
+            await runtime.runs.cancel_many(job=work.name, idempotency_key="reminder")
+        assert [run.tenant for run in await runtime.runs.list(state="canceled", idempotency_key="reminder")] == [own]
+
+
+@pytest.mark.parametrize(("caller", "way_out"), [("acme", None), ("anonymous", "globex")])
+async def test_default_denial_names_only_the_way_out(
+    make_runtime: MakeRuntime, caller: str, way_out: str | None
+) -> None:
+    async with make_runtime(work).client() as runtime:
+        run_id = (await work.options(tenant="globex").dispatch()).id
+        with acting(caller):
+            with pytest.raises(PolicyDenied) as caught:
+                await runtime.runs.get(run_id)
+            with aj.tenant(way_out):
+                assert await runtime.runs.get(run_id)
+    message = str(caught.value)
+    assert f"`with aj.tenant({'name' if way_out else 'None'})`" in message
+    assert "globex" not in message
+    assert work.name not in message
 
 
 @callers

@@ -36,12 +36,12 @@ class Served:
         assert self.process.returncode is not None
         return self.process.returncode
 
-    async def until(self, run: str, *states: str) -> dict[str, Any]:
-        """Poll a run until it is in one of `states`, and return the response body."""
+    async def until(self, run: str, *states: str, tenant: str = "acme") -> dict[str, Any]:
+        """Poll a tenant's run until it is in one of `states`, and return the response body."""
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while True:
             body: dict[str, Any] = (
-                (await self.http.get(f"/runs/{run}", headers={"x-tenant": "operator"})).raise_for_status().json()
+                (await self.http.get(f"/runs/{run}", headers={"x-tenant": tenant})).raise_for_status().json()
             )
             if body["state"] in states:
                 return body

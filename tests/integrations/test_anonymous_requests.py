@@ -257,7 +257,22 @@ async def test_dashboard_and_admin_api_use_their_own_permissions(probe: Probe) -
             assert (await http.get(path)).status_code in (401, 403)
             assert (await http.get(path, headers={"x-role": "viewer"})).status_code == 200
         # A tenant remains subject to the policy.
-        assert (await http.get("/jobs/queues?tenant=acme", headers={"x-role": "viewer"})).status_code == 403
+        confined = await http.get("/jobs/queues?tenant=acme", headers={"x-role": "viewer"})
+        assert (confined.status_code, "outside the tenant middleware" in confined.text) == (403, True)
         cancel = f"/jobs/api/v1/runs/{probe.run_id}/cancel"
+        forbidden = await http.get("/jobs/audit?tenant=acme", headers={"x-role": "viewer"})
+        assert (forbidden.status_code, "middleware" in forbidden.text) == (403, False)
         assert (await http.post(cancel, headers={"x-role": "viewer"}, json={})).status_code == 403
         assert (await http.post(cancel, headers={"x-role": "operator"}, json={})).status_code == 200
+
+
+async def test_dashboard_scopes_its_own_users_without_a_policy(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(export).client() as runtime:
+        run_ids = {(await export.options(tenant=name).dispatch()).id for name in ("acme", "globex")}
+        dashboard = Dashboard(runtime, authorize=lambda request: User(name="ann", role="operator"))
+        middleware = [Middleware(TenantMiddleware, resolve=lambda request: "acme")]
+        async with connect(Starlette(routes=[Mount("/jobs", dashboard)], middleware=middleware)) as http:
+            assert {run["id"] for run in (await http.get("/jobs/api/v1/runs")).json()["runs"]} == run_ids
+            for run_id in run_ids:
+                assert (await http.get(f"/jobs/runs/{run_id}")).status_code == 200
+                assert (await http.post(f"/jobs/api/v1/runs/{run_id}/cancel", json={})).status_code == 200

@@ -61,7 +61,7 @@ async def test_each_request_dispatches_with_its_tenant_and_trace(served: Served,
         traceparent = f"00-{trace}-{secrets.token_hex(8)}-01"
         response = await order(served, path, number, x_tenant=tenant, traceparent=traceparent)
         assert response.status_code == 202, response.text
-        run = await served.until(response.json()["run"], "succeeded")
+        run = await served.until(response.json()["run"], "succeeded", tenant=tenant)
         assert run["tenant"] == tenant
         assert run["trace"] == trace
         assert run["result"] == f"order {number} of {tenant} is confirmed"
@@ -95,6 +95,9 @@ async def test_invalid_requests_are_rejected_with_a_reason(served: Served) -> No
     response = await served.http.get("/runs/unknown-id", headers=acme)
     assert response.status_code == 404
     assert "unknown-id" in response.text
+    other_id = (await order(served, "/orders", 1, x_tenant="globex")).json()["run"]
+    hidden = await served.http.get(f"/runs/{other_id}", headers=acme)
+    assert (hidden.status_code, hidden.text) == (404, response.text.replace("unknown-id", other_id))
 
 
 async def test_sigterm_lets_running_jobs_finish(served: Served, framework: str, tmp_path: Path) -> None:

@@ -68,13 +68,14 @@ def test_policy_must_be_an_instance_with_an_allows_method(policy: Any) -> None:
         Guard(policy)
 
 
-async def test_everything_is_allowed_without_a_policy() -> None:
+async def test_default_rule_applies_only_to_a_caller_with_a_tenant() -> None:
     guard = Guard(None)
     with aj.tenant("other"):
         await guard.enqueue(ENVELOPE)
-        await guard.require_on("delete", RUN)
         await guard.limit("tenant=acme")
-        assert (await guard.may_discover(RUN), await guard.find_scope("run")) == (True, None)
+        assert (await guard.may_discover(RUN), await guard.find_scope("run")) == (False, "other")
+    await guard.require_on("delete", RUN)
+    assert (await guard.may_discover(RUN), await guard.find_scope("run")) == (True, None)
     assert (guard.is_enabled, Guard(Policy()).is_enabled) == (False, True)
 
 

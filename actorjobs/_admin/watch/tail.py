@@ -109,13 +109,13 @@ class Tail:
     def _matches(self, summary: RunSummary) -> bool:
         if not select_jobs([summary.job], self._where.job):
             return False
-        pairs = ((self._where.queue, summary.queue), (self._where.tenant, summary.tenant))
+        pairs = ((self._where.queue, summary.queue), (self._where.tenant, summary.tenant or ""))
         return all(expected is None or actual in as_names(expected) for expected, actual in pairs)
 
     async def _load_changes(self, summary: RunSummary, since: datetime) -> list[Change]:
         """Load the run's history entries that have not been reported yet."""
         try:
-            if self._guard.is_enabled and not await self._guard.may_read(await self._store.runs.get(summary.run_id)):
+            if self._guard.has_policy and not await self._guard.may_read(await self._store.runs.get(summary.run_id)):
                 return []
             history = await self._store.runs.history(summary.run_id)
         except RunNotFound:

@@ -27,6 +27,7 @@ from actorjobs._jobs.dispatch.request import (
 )
 from actorjobs._jobs.dispatch.routing import Dispatcher, find_dispatcher, running_handler, with_step_keys
 from actorjobs._jobs.options.spec import EnvelopeOptions
+from actorjobs._jobs.own_work import marking_own_work
 from actorjobs._jobs.tenant import current_tenant
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Run, RunState
 from actorjobs._support.validation import check_choice
@@ -122,7 +123,7 @@ class Batch:
         ```
     """
 
-    __slots__ = ("_dispatcher", "_enter_next", "_first_id", "_is_resumed", "_match_prior", "_tenants", "id")
+    __slots__ = ("_dispatcher", "_enter_next", "_first_id", "_is_own", "_is_resumed", "_match_prior", "_tenants", "id")
 
     def __init__(
         self,
@@ -145,6 +146,8 @@ class Batch:
         self._first_id = id
         """The original ID, which is stable across attempts even if `id` changes."""
         self._is_resumed = resumed
+        self._is_own = False
+        """Whether the caller has opened the batch, and so may read it whatever its tenant."""
         self._match_prior: MatchPrior | None = None
         self._enter_next: Callable[[], Awaitable[bool]] | None = None
         """A callback that switches `id` to the handler's next batch.
@@ -301,7 +304,8 @@ class Batch:
         Returns:
             The batch's name, state, and run counts.
         """
-        return await self._dispatcher.batches.get(self.id)
+        with marking_own_work(self._is_own):
+            return await self._dispatcher.batches.get(self.id)
 
     async def runs(self, state: RunState | str | None = None) -> AsyncIterator[Run]:
         """Iterate over the batch's runs, fetching them 500 at a time.
@@ -330,15 +334,17 @@ class Batch:
         """
         states = list(RunState) if state is None else [RunState(check_choice(state, "state", RunState))]
         intermediate = states != [RunState.SUCCEEDED]
-        batch_ids = await self._dispatcher.batches._list_tree(self.id)
+        with marking_own_work(self._is_own):
+            batch_ids = await self._dispatcher.batches._list_tree(self.id)
         seen: set[str] = set()
         for run_state, batch_id in product(states, batch_ids):
             cursor = None
             is_first = True
             while is_first or cursor is not None:
-                page, cursor = await self._dispatcher.batches._page(
-                    batch_id, run_state, limit=PAGE_SIZE, cursor=cursor, intermediate=intermediate
-                )
+                with marking_own_work(self._is_own):
+                    page, cursor = await self._dispatcher.batches._page(
+                        batch_id, run_state, limit=PAGE_SIZE, cursor=cursor, intermediate=intermediate
+                    )
                 is_first = False
                 for run in page:
                     if run.id in seen:

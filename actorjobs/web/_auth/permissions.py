@@ -17,8 +17,8 @@ from urllib.parse import urlsplit
 from starlette.requests import Request
 
 from actorjobs._support.validation import Tenant
-from actorjobs.errors import InvalidOption, PolicyDenied
-from actorjobs.web._auth.scope import DIMENSIONS, Scope
+from actorjobs.errors import InvalidOption
+from actorjobs.web._auth.scope import DIMENSIONS, Scope, UserDenied
 
 logger = logging.getLogger("actorjobs.dashboard")
 
@@ -316,7 +316,7 @@ def _digest(token: str) -> bytes:
 def require(user: User, permission: Permission) -> None:
     """Raise `PolicyDenied` unless the user has the permission."""
     if permission not in user.permissions:
-        raise PolicyDenied(f"User {user.name!r} is missing the permission {permission!r}.")
+        raise UserDenied(f"User {user.name!r} is missing the permission {permission!r}.")
 
 
 def require_path(user: User, path: str) -> None:

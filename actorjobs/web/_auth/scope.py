@@ -27,6 +27,10 @@ accident.
 """
 
 
+class UserDenied(PolicyDenied):
+    """A denial by a user's permissions or scope, and not by the application's policy."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scope:
     """The runs that a user can view and change.
@@ -105,14 +109,14 @@ class Scope:
                 a user could start any job by overriding its queue.
 
         Raises:
-            PolicyDenied: The run or the job's default queue is out of scope, or the
+            UserDenied: The run or the job's default queue is out of scope, or the
                 scope restricts queues and the dispatch could replace a duplicate run in
                 any queue.
         """
         if not self.contains(envelope) or default_queue not in (self.queues or [default_queue]):
             raise self.denied_error()
         if self.queues is not None and may_replace(envelope):
-            raise PolicyDenied(
+            raise UserDenied(
                 f"Dispatching {envelope.job} can replace a run in any queue, so it requires a user without a "
                 "`queues` restriction."
             )
@@ -176,7 +180,7 @@ class Scope:
             listed = ", ".join(names) or "(none)"
             descriptions.append(f"{label} {listed}")
         allowed = " and ".join(descriptions)
-        return PolicyDenied(f"Your access is limited to {allowed}.")
+        return UserDenied(f"Your access is limited to {allowed}.")
 
 
 def _is_exact_name(name: object) -> bool:
