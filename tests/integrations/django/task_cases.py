@@ -260,6 +260,17 @@ class Tasks(TransactionTestCase):
         second.refresh()
         assert (first.status, second.status, other.status) == ("SUCCESSFUL", "READY", "SUCCESSFUL")
 
+    def test_tenant_reads_only_its_own_results(self) -> None:
+        def build_for_globex(envelope: aj.Envelope) -> object:  # As dispatch middleware might.
+            return build_request(envelope.model_copy(update={"tenant": "globex"}))
+
+        with aj.tenant("acme"):
+            add.enqueue(1, 2).refresh()
+            with patch("actorjobs.integrations.django.backend.build_request", build_for_globex):
+                other = add.enqueue(1, 2)
+            with pytest.raises(aj.PolicyDenied):
+                add.get_result(other.id)
+
     def test_cost_is_read_from_arguments(self) -> None:
         with aj.tenant("acme"):
             with pytest.raises(aj.PayloadInvalid, match="'tokens', the cost of"):
