@@ -20,6 +20,7 @@ from hypothesis import HealthCheck, Phase, given, seed, settings
 from pydantic import BaseModel
 
 import actorjobs as aj
+from actorjobs._jobs.own_work import marking_own_work
 from actorjobs._model.claims import ClaimRequest, ClaimResult
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._store.records import UnblockResult
@@ -186,7 +187,7 @@ class Player:
         self._count += 1
         tenants = f"tenant-{self._count}", f"acme-{self._count}"
         writer = Writer(program, now=self.clock.monotonic(), may_restart=self._may_restart)
-        with aj.tenant(tenants[0]):
+        with aj.tenant(tenants[0]), marking_own_work(True):  # A program manages the runs of both tenants.
             difference = await self._difference(writer, {"acme": tenants[1]})
         for name in writer.reference.schedules:
             await self.runtime.schedules.delete(name)
