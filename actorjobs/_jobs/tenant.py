@@ -35,8 +35,8 @@ def current_tenant() -> str | None:
 def tenant(name: Tenant | None) -> Generator[None]:
     """Set the current tenant for the duration of a `with` block.
 
-    Runs dispatched inside the block belong to the tenant, and the runtime's `Policy`
-    sees the tenant as `Access.caller` when the block reads or manages runs. The value
+    Runs dispatched inside the block belong to the tenant, and the block cannot read or
+    manage other tenants' runs. A `Policy` sees the tenant as `Access.caller`. The value
     is a context variable, so tasks started inside the block inherit it.
 
     Args:
