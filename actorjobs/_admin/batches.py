@@ -393,8 +393,10 @@ class Batches:
             adopted_ids = await self._store.batches.list_adopted_runs(batch_id, intermediate=intermediate)
             adopted = await self._store.runs.get_existing(adopted_ids)
             runs += [run for run in adopted if run.state is state]
-        tenants = await self._store.batches.tenants([batch_id]) if self._guard.default_scope else {}
-        with self._guard.including_parts(tenants.get(batch_id)):
+        tenant = None
+        if self._guard.default_scope:
+            tenant = (await self._store.batches.tenants([batch_id])).get(batch_id)
+        with self._guard.including_parts(tenant):
             return [run for run in runs if await self._guard.may_read(run)], page.cursor
 
     async def cancel(self, batch_id: str, *, reason: str | None = None) -> BatchInfo:
