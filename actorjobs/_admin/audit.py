@@ -73,7 +73,8 @@ class Audit:
             cursor: The `id` of the last entry on the previous page.
 
         Returns:
-            The entries. An empty page marks the end of the log.
+            The entries. An empty page marks the end of the log. Without a policy, a
+            tenant gets only its own.
 
         Raises:
             InvalidOption: An argument is invalid.
@@ -86,8 +87,9 @@ class Audit:
             check_integer(cursor, "cursor", low=0, high=2**63 - 1)
         await self._guard.require("read", "audit_log")
         actions = None if action is None else [action]
+        since = to_utc("since", since)
         return await self._entries.list(
-            limit, cursor=cursor, since=to_utc("since", since), principal=principal, actions=actions
+            limit, cursor=cursor, since=since, principal=principal, actions=actions, tenant=self._guard.default_scope
         )
 
     async def export(self, *, since: datetime | None = None) -> AsyncIterator[AuditEntry]:
@@ -106,7 +108,10 @@ class Audit:
         since = to_utc("since", since)
         cursor = None
         await self._guard.require("read", "audit_log")
-        while page := await self._entries.list(MAX_PAGE_SIZE, cursor=cursor, since=since, oldest_first=True):
+        scope = self._guard.default_scope
+        while page := await self._entries.list(
+            MAX_PAGE_SIZE, cursor=cursor, since=since, tenant=scope, oldest_first=True
+        ):
             for entry in page:
                 yield entry
             cursor = page[-1].id
@@ -122,7 +127,8 @@ class Audit:
 
         Raises:
             InvalidOption: `before` is not a timezone-aware `datetime`.
-            PolicyDenied: The policy denies the `delete` action.
+            PolicyDenied: The policy denies the `delete` action or, without a policy,
+                the caller is not an operator.
             StorePermissionDenied: The database user lacks the privilege to delete audit
                 entries.
         """

@@ -34,7 +34,7 @@ from actorjobs._jobs.dispatch.routing import current_effect_scope, require_step
 from actorjobs._jobs.handler.context import JobContext, current_context, next_batch_key, running_context
 from actorjobs._jobs.options.spec import check_tenant, check_text
 from actorjobs._jobs.options.unique import Unique, omit_defaults, payload_digest, unique_digest
-from actorjobs._jobs.tenant import current_tenant
+from actorjobs._jobs.tenant import check_tenant_not_lost, current_tenant
 from actorjobs._jobs.versions.payloads import has_same_arguments
 from actorjobs._model.lifecycle import CANCELABLE, REOPENABLE, TERMINAL
 from actorjobs._model.run import (
@@ -113,6 +113,8 @@ class Batches:
         }
         if key is not None:
             key = check_text(key, "the batch key", max_length=255)
+        if tenant is None:
+            check_tenant_not_lost()
         tenant = current_tenant() if tenant is None else check_tenant(tenant)
         if self._guard.has_policy:
             await self._guard.require("read", "batch", tenant=tenant)
@@ -143,8 +145,7 @@ class Batches:
             return batch_id, handler is not None and batch_id != new_batch_id
 
         batch_id, is_resumed = await enter()
-        batch = Batch(batch_id, self._dispatcher, tenants, resumed=is_resumed)
-        batch._is_own = True
+        batch = Batch(batch_id, self._dispatcher, tenants, resumed=is_resumed, own=True)
         if is_resumed:
             prior = _PriorDispatches(self._store, batch, enter=enter)
             batch._match_prior = prior.match

@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeAlias, TypedDict, TypeVar, cast
 
-from actorjobs._jobs.policy import Guard
+from actorjobs._jobs.policy import Guard, is_calling_run
 from actorjobs._model.run import ExactJobs, RunFilter, RunState, as_names, expand_jobs, only_name
 from actorjobs._store.search.terms import parse_search_terms
 from actorjobs._store.store import Store
@@ -141,7 +141,8 @@ async def authorize_listing(guard: Guard, where: RunFilter) -> RunFilter:
     """
     job = only_name(where.job)
     queue = only_name(where.queue)
-    if where.tenant is None:
+    selects_own_children = not guard.has_policy and is_calling_run(where.parent)
+    if where.tenant is None and not selects_own_children:
         scope = await guard.find_scope("run", job=job, queue=queue)
         if scope is not None:
             where = replace(where, tenant=(scope,))

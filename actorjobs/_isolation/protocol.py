@@ -44,6 +44,7 @@ def encode_attempt_message(
         "keep_logs": None if internals.keep_logs is None else internals.keep_logs._asdict(),
         "trace": trace,
         "batch": None if ctx.batch is None else ctx.batch.id,
+        "is_own_batch": ctx.batch is not None and ctx.batch._is_own,  # pyright: ignore[reportPrivateUsage]
     }
 
 

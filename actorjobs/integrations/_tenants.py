@@ -3,15 +3,17 @@
 After a large body, uvicorn 0.58 starts the connection's next request in a copy of the
 context that last called `receive` or `send`. Middleware can hide its tenant from those
 calls. A FastAPI dependency has no access to them, so the next request drops the tenant.
+A request that a route makes to its own application, without a server, keeps it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Generator
+import asyncio
+from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from inspect import isawaitable
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._jobs.tenant import marking_anonymous, request_tenant, tenant
@@ -27,7 +29,19 @@ Resolve = Callable[[R], Tenant | Awaitable[Tenant | None] | None]
 It runs on the event loop, so use `async def` if it performs I/O.
 """
 
-_is_from_dependency = ContextVar("actorjobs_tenant_from_dependency", default=False)
+
+class _Origin(NamedTuple):
+    """The request in which a dependency has set the tenant."""
+
+    task: object
+    server: object
+
+    def may_precede(self, scope: Mapping[str, Any]) -> bool:
+        """Return whether a request can be the connection's next, which has the same server but a new task."""
+        return scope.get("server") == self.server and asyncio.current_task() is not self.task
+
+
+_origin: ContextVar[_Origin | None] = ContextVar("actorjobs_tenant_origin", default=None)
 
 
 def check_resolver(resolve: object) -> None:
@@ -48,25 +62,25 @@ async def resolve_tenant(request: R, resolve: Resolve[R]) -> str | None:
 
 
 @contextmanager
-def _marking_dependency(is_from_dependency: bool) -> Generator[None]:
-    token = _is_from_dependency.set(is_from_dependency)
+def _marking_origin(origin: _Origin | None) -> Generator[None]:
+    token = _origin.set(origin)
     try:
         yield
     finally:
-        _is_from_dependency.reset(token)
+        _origin.reset(token)
 
 
 @contextmanager
-def dependency_tenant(name: str | None) -> Generator[None]:
+def dependency_tenant(name: str | None, scope: Mapping[str, Any]) -> Generator[None]:
     """Apply `request_tenant` on behalf of a dependency. See `drop_inherited_tenants`."""
-    with request_tenant(name), _marking_dependency(True):
+    with request_tenant(name), _marking_origin(_Origin(asyncio.current_task(), scope.get("server"))):
         yield
 
 
 @contextmanager
 def outside_request() -> Generator[None]:
     """Hide the current request's tenant, or its lack of one, during a block."""
-    with tenant(None), marking_anonymous(False), _marking_dependency(False):
+    with tenant(None), marking_anonymous(False), _marking_origin(None):
         yield
 
 
@@ -83,9 +97,10 @@ class _FreshRequests:
     def __init__(self, app: Callable[..., Awaitable[None]]) -> None:
         self.app = app
 
-    async def __call__(self, *arguments: Any) -> None:
-        if _is_from_dependency.get():
+    async def __call__(self, scope: Mapping[str, Any], receive: object, send: object) -> None:
+        origin = _origin.get()
+        if origin is not None and origin.may_precede(scope):
             with outside_request():
-                await self.app(*arguments)
+                await self.app(scope, receive, send)
         else:
-            await self.app(*arguments)
+            await self.app(scope, receive, send)

@@ -63,7 +63,7 @@ def within_tenant(dependency: Callable[..., Any]) -> Callable[..., AsyncGenerato
             drop_inherited_tenants(outer)
         # The dependency must be `async def` to run in the request's task, so that the
         # endpoint inherits the tenant.
-        with dependency_tenant(checked):
+        with dependency_tenant(checked, connection.scope):
             yield checked
 
     return within

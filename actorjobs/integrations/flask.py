@@ -125,6 +125,8 @@ class ActorJobs:
         vars(app)["dispatch_request"] = partial(self._call_view, app.dispatch_request)
         if self._resolve_tenant is not None:  # Otherwise, hooks and error handlers would count as operators.
             vars(app)["wsgi_app"] = marking_anonymous(True)(app.wsgi_app)
+            process = app.process_response
+            vars(app)["process_response"] = lambda response: _keep_tenant(None, process(response))
 
     def close(self) -> None:
         """Close this process's client, for example after a test. The next use reopens it."""

@@ -96,6 +96,7 @@ async def test_task_that_has_lost_its_tenant_must_name_one(make_runtime: MakeRun
             lambda: runtime.dispatch_many([child.envelope(), child.envelope()]),
             runtime.runs.list,
             runtime.batches.list,
+            runtime.batch("import").__aenter__,
         ):
             with pytest.raises(aj.errors.PolicyDenied, match=f"outlived the handler of run {parent.id}"):
                 await refused()

@@ -101,6 +101,25 @@ async def test_handle_reveals_nothing_about_another_tenants_dependency(make_runt
             assert await handle.progress() is None
 
 
+@aj.job("own:follow", retries=0)
+async def follow(run_id: str) -> None:
+    with pytest.raises(aj.RunFailed, match=r"which has failed\.$"):
+        await (await echo.options(after=run_id).dispatch()).result()
+
+
+@aj.job("own:serve-both", retries=0)
+async def serve_both() -> None:
+    failed = await theirs.dispatch("invalid")
+    with pytest.raises(aj.RunFailed):
+        await failed.result()
+    await (await follow.options(tenant="acme").dispatch(failed.id)).result()
+
+
+async def test_dependency_in_the_same_trace_is_not_a_link(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(echo, follow, serve_both):
+        await (await serve_both.dispatch()).result(TIMEOUT_SECONDS)
+
+
 async def test_timeout_names_no_run_of_another_tenant(make_runtime: MakeRuntime) -> None:
     release = asyncio.Event()
 
@@ -167,6 +186,69 @@ async def test_handler_reads_all_members_of_only_its_tenants_batch(
             member = await batch.dispatch(theirs)
             reader = await batch.dispatch(list_batch.options(tenant="acme", after=member))
         assert await reader.result(TIMEOUT_SECONDS) == expected
+
+
+async def summarize_batch(ctx: aj.JobContext) -> list[str]:
+    assert ctx.batch is not None
+    return [run.result async for run in ctx.batch.runs("succeeded")]
+
+
+@aj.job("own:summarize", retries=0)
+async def summarize(ctx: aj.JobContext) -> list[str]:
+    return await summarize_batch(ctx)
+
+
+@aj.job("own:summarize-isolated", retries=0, isolation="process")
+async def summarize_isolated(ctx: aj.JobContext) -> list[str]:
+    return await summarize_batch(ctx)
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("owner", ["acme", None])
+@pytest.mark.parametrize("callback", [summarize, summarize_isolated], ids=lambda job: job.name)
+async def test_callback_reads_every_run_of_its_batch(
+    make_runtime: MakeRuntime, callback: Any, owner: str | None
+) -> None:
+    async with make_runtime(echo, callback) as runtime:
+        async with runtime.batch("import", tenant=owner, then=callback.options(tenant="acme").envelope()) as batch:
+            await batch.dispatch(theirs, "member")
+            with aj.tenant("globex"):
+                async with batch.batch("part") as part:
+                    await part.dispatch(echo, "nested")
+        async for _ in runtime.batches.events(batch.id):
+            pass
+        [run] = await runtime.runs.list(job=callback.name)
+        assert await callback.handle(run.id).result(TIMEOUT_SECONDS) == ["member", "nested"]
+
+
+@aj.job("own:count-batch", retries=0)
+async def count_batch(ctx: aj.JobContext) -> int:
+    assert ctx.batch is not None
+    with pytest.raises(PolicyDenied):
+        await summarize_batch(ctx)
+    return (await ctx.batch.progress()).total
+
+
+async def test_member_of_another_tenants_batch_sees_only_the_counts(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(count_batch) as runtime:
+        async with runtime.batch("import", tenant="acme") as batch:
+            member = await batch.dispatch(count_batch.options(tenant="globex"))
+        assert await member.result(TIMEOUT_SECONDS) == 1
+
+
+async def test_handler_selects_its_children_by_parent(make_runtime: MakeRuntime) -> None:
+    @aj.job("own:cancel-children", retries=0)
+    async def cancel_children(ctx: aj.JobContext, stranger_id: str) -> list[str]:
+        await theirs.options(delay=HOUR).dispatch()
+        await runtime.runs.cancel_many(parent=ctx.run_id)
+        assert not list(await runtime.runs.list(parent=stranger_id))
+        return [run.state.value for run in await runtime.runs.list(parent=ctx.run_id)]
+
+    async with make_runtime(echo, fan_out, cancel_children) as runtime:
+        stranger = await fan_out.dispatch()
+        await stranger.result(TIMEOUT_SECONDS)
+        handle = await cancel_children.options(tenant="acme").dispatch(stranger.id)
+        assert await handle.result(TIMEOUT_SECONDS) == ["canceled"]
 
 
 async def use_runs(joined: aj.RunHandle[str], child: aj.RunHandle[str], stranger_id: str) -> str:

@@ -311,9 +311,19 @@ async def test_default_rule_protects_only_other_tenants_data(
 @pytest.mark.parametrize("caller", ["acme", "anonymous"])
 async def test_default_rule_lets_anyone_manage_the_namespace(make_runtime: MakeRuntime, caller: str) -> None:
     async with make_runtime(work, encryption=aj.Keys(aj.Keys.generate())).client() as runtime:
-        for operation in OPERATOR_ONLY.values():
-            with acting(caller):
+        for name, operation in OPERATOR_ONLY.items():
+            with acting(caller), pytest.raises(PolicyDenied) if name == "Audit.purge" else nullcontext():
                 await operation(runtime)
+
+
+@pytest.mark.parametrize(("caller", "own"), [("acme", "acme"), ("anonymous", None)])
+async def test_default_rule_limits_the_audit_log(make_runtime: MakeRuntime, caller: str, own: str | None) -> None:
+    async with make_runtime(work).client() as runtime:
+        for owner in OWNERS:
+            await runtime.audit.record("refund", "order 1", tenant=owner)
+        with acting(caller):
+            assert [entry.tenant for entry in await runtime.audit.list()] == [own]
+            assert [entry.tenant async for entry in runtime.audit.export()] == [own]
 
 
 @pytest.mark.slow_variants

@@ -272,6 +272,39 @@ async def test_flask_hooks_and_error_handlers_are_anonymous(probe: Probe) -> Non
         await probe.check("anonymous", "before", "after", "teardown", "error")
 
 
+async def test_flask_response_from_an_error_handler_stays_anonymous(probe: Probe) -> None:
+    app = flask.Flask(__name__)
+    ActorJobs(probe.runtime, app, tenant=lambda _: "acme")
+
+    @app.errorhandler(404)
+    def not_found(_error: Exception) -> flask.Response:
+        response = flask.Response(probe.read_sync(place) or b"" for place in ["body"])
+        response.call_on_close(lambda: probe.read_sync("close"))
+        return response
+
+    await asyncio.to_thread(app.test_client().get, "/missing", buffered=True)
+    await probe.check("anonymous", "body", "close")
+
+
+async def test_fastapi_request_from_a_route_keeps_the_tenant(probe: Probe) -> None:
+    app = FastAPI()
+
+    @app.get("/outer", dependencies=[Depends(within_tenant(resolve))])
+    async def outer() -> None:
+        async with connect(app) as http:
+            await http.get("/inner/same task")
+            await asyncio.create_task(http.get("http://internal/inner/other task"))
+
+    @app.get("/inner/{place}")
+    async def inner(place: str) -> None:
+        await probe.read(place)
+
+    async with connect(app) as http:
+        for caller in CALLERS:
+            await http.get(f"/outer?{query(caller)}")
+            await probe.check(caller, "same task", "other task")
+
+
 async def test_flask_without_tenants_has_only_operators(probe: Probe) -> None:
     app = flask.Flask(__name__)
     ActorJobs(probe.runtime, app)

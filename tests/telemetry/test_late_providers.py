@@ -129,7 +129,11 @@ SHOP = """
 
     @asynccontextmanager
     async def context():
+        from opentelemetry.sdk.trace import TracerProvider
+
         tracer.start_span("first").end()
+        if os.environ["SERVICE"] == "shop":  # Applications check this before they add a processor.
+            assert isinstance(trace.get_tracer_provider(), TracerProvider)
         if os.environ["SERVICE"] == "own":
             install_providers()
         if runtime.is_open:  # This is the worker, not its child.

@@ -132,6 +132,7 @@ class Batch:
         tenants: Mapping[str | None, str | None] | None = None,
         *,
         resumed: bool = False,
+        own: bool = False,
     ) -> None:
         """Create a handle. Applications use `Runtime.batch` or `ctx.batch` instead.
 
@@ -141,13 +142,14 @@ class Batch:
             tenants: Replacements for the tenants of added envelopes.
             resumed: Whether an earlier attempt of the running handler may have added
                 runs to the batch.
+            own: Whether the caller opened the batch or is one of its callbacks. Without
+                a policy, it can then read the runs of every tenant in the batch.
         """
         self.id = id
         self._first_id = id
         """The original ID, which is stable across attempts even if `id` changes."""
         self._is_resumed = resumed
-        self._is_own = False
-        """Whether the caller has opened the batch, and so may read it whatever its tenant."""
+        self._is_own = own
         self._match_prior: MatchPrior | None = None
         self._enter_next: Callable[[], Awaitable[bool]] | None = None
         """A callback that switches `id` to the handler's next batch.
@@ -304,7 +306,7 @@ class Batch:
         Returns:
             The batch's name, state, and run counts.
         """
-        with marking_own_work(self._is_own):
+        with marking_own_work(True):  # A member may see the counts, whatever its tenant.
             return await self._dispatcher.batches.get(self.id)
 
     async def runs(self, state: RunState | str | None = None) -> AsyncIterator[Run]:

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from sqlalchemy import Connection, delete, insert, select
+from sqlalchemy import Connection, delete, func, insert, select
 
 from actorjobs._model.principal import current_principal
 from actorjobs._model.transaction import Transaction
@@ -77,6 +77,7 @@ class AuditStore(TransactionalRepository):
         since: datetime | None = None,
         principal: str | None = None,
         actions: Sequence[str] | None = None,
+        tenant: str | None = None,
         oldest_first: bool = False,
     ) -> Sequence[AuditEntry]:
         """List entries, newest first by default, continuing from the ID `cursor`."""
@@ -90,6 +91,8 @@ class AuditStore(TransactionalRepository):
             query = query.where(audit_log.c.principal == truncate_name(principal))
         if actions is not None:
             query = query.where(audit_log.c.action.in_([truncate_name(action) for action in actions]))
+        if tenant is not None:  # An empty name selects the entries without a tenant.
+            query = query.where(func.coalesce(audit_log.c.tenant, "") == truncate_name(tenant))
         order = audit_log.c.id if oldest_first else audit_log.c.id.desc()
         rows = connection.execute(query.order_by(order).limit(limit)).mappings().all()
         return [_row_to_entry(row) for row in rows]

@@ -57,7 +57,10 @@ def record(span: Span, error: ErrorInfo, *, is_failure: bool, package: str | Non
 def _find_qualified_name(error: ErrorInfo) -> str:
     """Return the class's name with its module, which only the traceback records."""
     pattern = rf"^(?:  \| )*+((?:[\w.]{{1,200}}\.)?{re.escape(error.name)})(?::|$)"
-    matches: list[str] = re.findall(pattern, error.stack, re.MULTILINE)
+    # A message can quote another error, so prefer the line on which this error's message starts.
+    start = re.escape(error.message.partition("\n")[0][:100])
+    matches: list[str] = re.findall(f"{pattern} ?{start}", error.stack, re.MULTILINE)
+    matches = matches or re.findall(pattern, error.stack, re.MULTILINE)
     return matches[-1] if matches else error.name
 
 

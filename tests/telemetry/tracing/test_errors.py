@@ -111,6 +111,11 @@ def test_builtin_type_is_bare_even_if_its_cause_has_the_same_name(traces: Traces
     assert record_error(traces, NoResultFound())["type"] == "sqlalchemy.exc.NoResultFound"
 
 
+def test_type_ignores_an_error_that_the_message_quotes(traces: Traces) -> None:
+    error = TimeoutError("The upstream reported:\nrequests.exceptions.TimeoutError: slow")
+    assert record_error(traces, error)["type"] == "TimeoutError"
+
+
 def test_send_and_step_spans_are_bounded(traces: Traces) -> None:
     tracer = open_tracing(traces.provider, destination=DESTINATION, get_definition=lambda _job: None)
     for block in (tracer.trace_dispatch([make_envelope()]), tracer.step("charge")):
