@@ -30,8 +30,8 @@ class ProvisionalProvider(trace.ProxyTracerProvider):
         """The provider to use unless the application installs one. It is created on first use."""
         return self._create_default()
 
-    @property
-    def __class__(self) -> type[Any]:  # type: ignore[override]  # pyright: ignore[reportIncompatibleMethodOverride]
+    @property  # type: ignore[misc]
+    def __class__(self) -> type[Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """The default's class, for code that adds a span processor only to an SDK provider."""
         return type(self) if self.default is None else type(self.default)
 
