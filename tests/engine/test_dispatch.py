@@ -279,19 +279,18 @@ async def test_trace_of_the_caller_is_continued_even_without_spans(path: str) ->
     assert {item.trace_id for item in dispatches.stored} == {f"{1:032x}"}
 
 
-def test_dispatch_that_has_lost_the_tenant_of_its_attempt_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_dispatch_that_has_lost_the_tenant_of_its_attempt_is_denied() -> None:
     def dispatch_after_attempt() -> None:
         ctx = new_context()
         ctx.tenant = "acme"
         with bind_handler(ctx, RecordingDispatcher()):
             pass
-        prepare_envelope(message(tenant="acme"), registry)
-        assert caplog.messages == []
-        prepare_envelope(message(), registry)
+        assert prepare_envelope(message(tenant="acme"), registry).tenant == "acme"
+        with pytest.raises(aj.PolicyDenied, match="has lost its tenant"):
+            prepare_envelope(message(), registry)
 
     registry = Dispatches().services.registry
     Context().run(dispatch_after_attempt)
-    assert "without a tenant" in caplog.text
 
 
 async def test_packed_envelopes_are_still_checked() -> None:
