@@ -125,8 +125,7 @@ class ActorJobs:
         vars(app)["dispatch_request"] = partial(self._call_view, app.dispatch_request)
         if self._resolve_tenant is not None:  # Otherwise, hooks and error handlers would count as operators.
             vars(app)["wsgi_app"] = marking_anonymous(True)(app.wsgi_app)
-            process = app.process_response
-            vars(app)["process_response"] = lambda response: _keep_tenant(None, process(response))
+            vars(app)["process_response"] = partial(_keep_anonymous, app.process_response)
 
     def close(self) -> None:
         """Close this process's client, for example after a test. The next use reopens it."""
@@ -178,6 +177,11 @@ class ActorJobs:
             after_this_request(partial(_keep_tenant, name))
             with request_tenant(name):
                 return call(*args)
+
+
+def _keep_anonymous(process_response: Callable[[Response], Response], response: Response) -> Response:
+    """Keep the response of a hook or an error handler anonymous. A view's tenant takes precedence."""
+    return _keep_tenant(None, process_response(response))
 
 
 def _keep_tenant(name: str | None, response: Response) -> Response:
