@@ -27,7 +27,7 @@ TICK_SECONDS = 0.5
 
 @dataclass(slots=True)
 class PendingDispatch:
-    """What is known about a dispatch that has no result yet."""
+    """The state of a dispatch that has no result yet."""
 
     may_have_committed: bool = False
 
