@@ -46,7 +46,7 @@ def dispatch_in_every_way(runtime: aj.Runtime) -> list[Awaitable[Any]]:
 async def test_dispatch_that_is_canceled_while_sqlite_is_locked_creates_no_run(
     make_runtime: MakeRuntime, runs_url: str, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
-    begin_write = sqlite._begin_write
+    begin_write = sqlite.begin_write
     waits: list[None] = []
 
     def begin_patiently(connection: sqlite3.Connection, database: str, _timeout: float) -> None:
@@ -56,7 +56,7 @@ async def test_dispatch_that_is_canceled_while_sqlite_is_locked_creates_no_run(
     async with make_runtime(note).client() as runtime:
         with closing(sqlite3.connect(str(make_url(runs_url).database), timeout=TIMEOUT_SECONDS)) as other:
             other.execute("BEGIN IMMEDIATE")
-            monkeypatch.setattr(sqlite, "_begin_write", begin_patiently)
+            monkeypatch.setattr(sqlite, "begin_write", begin_patiently)
             groups = [[note.envelope(number) for number in range(count)] for _ in range(2)]
             first, second = [asyncio.create_task(runtime.dispatch_many(group)) for group in groups]
             await until(lambda: waits)

@@ -27,6 +27,10 @@ class FileInfo:
     size: int
     free: int
     is_writable: bool
+    version_with_race: str | None
+    """The version of SQLite, if a checkpoint that races with a write can corrupt the file."""
+    is_shared: bool
+    """Whether the file also has the application's tables."""
 
 
 class OldTransaction(NamedTuple):

@@ -22,7 +22,9 @@ from actorjobs._support.pacing import get_pacing
 def _open_database(url: URL, clock: Clock, *, inline: bool, credentials: CredentialSource | None) -> Database:
     from actorjobs._store.backends.sqlite.database import SqliteDatabase
 
-    return SqliteDatabase(url, inline=inline, durable=get_pacing(clock).waits_for_fsync)
+    database = SqliteDatabase(url, inline=inline, durable=get_pacing(clock).waits_for_fsync)
+    database.schedule_checkpoints()
+    return database
 
 
 def _create_dialect(clock: Clock) -> Dialect:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import os
 import secrets
 import sqlite3
@@ -33,8 +32,10 @@ from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, SQLAlchemyErro
 from sqlalchemy.pool import NullPool, Pool, QueuePool, StaticPool
 
 from actorjobs._model.transaction import STORE_CONNECTION
+from actorjobs._store.backends.sqlite import checkpoints
 from actorjobs._store.backends.sqlite.errors import ERRORS, is_lock_error
 from actorjobs._store.backends.sqlite.file_info import NETWORK_FILE_SYSTEMS
+from actorjobs._store.backends.sqlite.locks import begin_write, retry_while_locked
 from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
 from actorjobs._store.backends.sqlite.wakeups import (
     COMMITTED,
@@ -70,8 +71,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-logger = logging.getLogger("actorjobs.store")
-
 LOCK_TIMEOUT_SECONDS = 4.0
 """The lock timeout, short enough for a heartbeat to fail in time.
 
@@ -79,7 +78,8 @@ A blocked heartbeat must fail before the default lease is overdue.
 """
 POLL_SECONDS = 0.025
 """The minimum interval between wake-ups of all queues, and the poll interval if a commit is due."""
-LOCK_RETRY_SECONDS = 0.001
+CHECKPOINT_SECONDS = 2.0
+"""The interval at which a file that the application shares receives the commits from its log."""
 MAX_REBUILD_BYTES = 64 << 20
 """The maximum size of a file that `wipe` rebuilds.
 
@@ -167,6 +167,8 @@ class SqliteDatabase(Database):
         self._wakeups = None if self._in_memory else wakeup_directory(str(self.url.database))
         self._socket_name = secrets.token_hex(6)
         self._topics: set[str] = set()
+        self._checkpointer = checkpoints.Checkpointer(str(self.url.database), durable=durable)
+        self._checkpoint_timer: asyncio.TimerHandle | None = None
         if not self._in_memory:
             _open_databases.add(self)
 
@@ -222,6 +224,8 @@ class SqliteDatabase(Database):
 
     def _transact(self, engine: Engine, work: Callable[[Connection], T]) -> T:
         try:
+            if engine is not self._reader_engine:
+                self._checkpointer.limit_log(self._lock_timeout)
             with suppress_instrumentation(), engine.begin() as connection:
                 return work(connection)
         except (IntegrityError, DataError, sqlite3.IntegrityError, sqlite3.DataError) as error:
@@ -257,6 +261,20 @@ class SqliteDatabase(Database):
             raise
         finally:
             self.in_flight -= 1
+
+    def schedule_checkpoints(self) -> None:
+        """Keep a file that the application shares up to date, until the database closes."""
+
+        def checkpoint() -> None:
+            self.schedule_checkpoints()
+            if self._inline:
+                _call_without_fork(self._checkpointer.update_shared_file)
+                return
+            with suppress(RuntimeError):  # The interpreter is exiting.
+                self._writer.submit(_call_without_fork, self._checkpointer.update_shared_file)
+
+        if not self._in_memory:
+            self._checkpoint_timer = asyncio.get_running_loop().call_later(CHECKPOINT_SECONDS, checkpoint)
 
     def listen(self, on_notification: OnNotification) -> AbstractAsyncContextManager[OnError]:
         return in_background(partial(self._poll, on_notification))
@@ -325,7 +343,7 @@ class SqliteDatabase(Database):
 
     async def _purge_wal(self) -> bool:
         """Remove the log's current contents, or return `False` if a reader prevents it."""
-        purge = WalPurge(str(self.url.database))
+        purge = WalPurge(str(self.url.database), self._lock_timeout)
         deadline = time.monotonic() + PURGE_TIMEOUT_SECONDS
         while not await self._write_raw(purge.try_purge):
             if time.monotonic() >= deadline:
@@ -339,6 +357,8 @@ class SqliteDatabase(Database):
 
     async def close(self) -> None:
         _open_databases.discard(self)
+        if self._checkpoint_timer is not None:
+            self._checkpoint_timer.cancel()
         with ThreadPoolExecutor(1) as closer:
             try:
                 await self._run_in_thread(closer, self._shut_down)
@@ -350,6 +370,7 @@ class SqliteDatabase(Database):
     def _shut_down(self) -> None:
         for executor in (self._writer, self._readers):
             executor.shutdown()
+        self._checkpointer.close()
         # Dispose of the engines last, or queued work would open a new connection.
         for engine in (self._writer_engine, self._reader_engine):
             engine.dispose()
@@ -419,10 +440,13 @@ def _create_engine(url: URL, lock_timeout: float, *, writer: bool = True, durabl
         connection.isolation_level = None
         connection.text_factory = _decode_text
         connection.row_factory = _decode_row
-        _use_wal(connection, lock_timeout)
+        # SQLite does not wait for this lock, so the switch can fail immediately when several
+        # processes open a new file concurrently.
+        retry_while_locked(lambda: connection.execute("PRAGMA journal_mode=WAL"), time.monotonic() + lock_timeout)
         # Set `secure_delete` explicitly, because its default depends on how SQLite was
         # built.
-        for pragma in (f"synchronous={'FULL' if durable else 'OFF'}", "temp_store=MEMORY", "secure_delete=ON"):
+        pragmas = (f"synchronous={'FULL' if durable else 'OFF'}", "temp_store=MEMORY", "secure_delete=ON")
+        for pragma in (*pragmas, *checkpoints.PRAGMAS):
             connection.execute(f"PRAGMA {pragma}")
         if writer and not is_in_memory(url):
             record.info["file"] = _file_identity(url)
@@ -435,7 +459,7 @@ def _create_engine(url: URL, lock_timeout: float, *, writer: bool = True, durabl
                     f"{url.database} was deleted or replaced while this process had it open, so further writes "
                     "would be lost. Restart the process."
                 )
-            _begin_write(raw, str(url.database), lock_timeout)
+            begin_write(raw, str(url.database), lock_timeout)
         else:
             connection.exec_driver_sql("BEGIN")
 
@@ -505,85 +529,6 @@ def _file_identity(url: URL) -> tuple[int, int] | None:
     except OSError:
         return None
     return stat.st_dev, stat.st_ino
-
-
-def _begin_write(connection: sqlite3.Connection, database: str, timeout: float) -> None:
-    """Begin a write transaction, queuing fairly with other processes.
-
-    SQLite's write lock is not fair, so a process that writes constantly can starve
-    another for many seconds. Therefore, only the process that has locked the `-turn`
-    file requests the write lock, and the previous writer has to queue behind it.
-
-    Raises:
-        BlockingIOError: The `-turn` file was not locked within `timeout` seconds.
-        sqlite3.OperationalError: The write lock was not acquired in that time.
-    """
-    deadline = time.monotonic() + timeout
-    descriptor = _open_lock_file(database)
-    try:
-        _retry_while_locked(lambda: platform.lock_file(descriptor), deadline)
-        # SQLite's own busy handler would sleep for up to 100 ms at a time.
-        connection.execute("PRAGMA busy_timeout=0")
-        _retry_while_locked(lambda: connection.execute("BEGIN IMMEDIATE"), deadline)
-    finally:
-        connection.execute(f"PRAGMA busy_timeout={timeout * 1000:.0f}")
-        # Closing alone would not unlock the file if this process has forked in the
-        # meantime.
-        platform.unlock_file(descriptor)
-        os.close(descriptor)
-
-
-def _open_lock_file(database: str) -> int:
-    """Open the `-turn` file, which any user who can read the database can lock."""
-    with suppress(FileNotFoundError):
-        return os.open(f"{database}-turn", os.O_RDONLY)
-    stat = os.stat(database)
-    descriptor = os.open(f"{database}-turn", os.O_RDONLY | os.O_CREAT, stat.st_mode & 0o666)
-    # Keep the file accessible to the database's owner, as SQLite does for its own
-    # files.
-    if platform.is_root():
-        platform.copy_owner(stat, descriptor)
-    return descriptor
-
-
-def _use_wal(connection: sqlite3.Connection, lock_timeout: float) -> None:
-    """Switch the file to WAL mode, retrying while it is locked.
-
-    SQLite does not wait for this lock, so the switch can fail immediately when several
-    processes open a new file concurrently.
-    """
-    _retry_while_locked(partial(_switch_to_wal, connection), time.monotonic() + lock_timeout)
-
-
-def _switch_to_wal(connection: sqlite3.Connection) -> None:
-    """Switch the file to WAL mode, with a warning if that affects the application's tables."""
-    [mode] = connection.execute("PRAGMA journal_mode").fetchone()
-    if mode == "wal":
-        return
-    other_tables = connection.execute(
-        "SELECT name FROM sqlite_master "
-        "WHERE type = 'table' AND name NOT GLOB 'actorjobs_*' AND name NOT GLOB 'sqlite_*'"
-    ).fetchall()
-    connection.execute("PRAGMA journal_mode=WAL")
-    if other_tables:
-        _, _, path = connection.execute("PRAGMA database_list").fetchone()
-        logger.warning(
-            "Switched %s, which also contains your application's tables, to WAL mode. A copy of the file can now "
-            "miss recent commits, so back it up with SQLite's .backup command. Stop all processes before a restore.",
-            path,
-        )
-
-
-def _retry_while_locked(call: Callable[[], object], deadline: float) -> None:
-    """Retry `call` until it acquires its lock or the deadline passes."""
-    while True:
-        try:
-            call()
-            return
-        except (BlockingIOError, sqlite3.OperationalError) as error:
-            if not is_lock_error(error) or time.monotonic() >= deadline:
-                raise
-        time.sleep(LOCK_RETRY_SECONDS)
 
 
 def _validate_url(url: URL) -> URL:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 import shutil
+import sqlite3
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from sqlalchemy import Connection, text
 
+from actorjobs._store.backends.sqlite.checkpoints import has_checkpoint_race, is_shared
 from actorjobs._store.backends.sqlite.urls import database_path
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.diagnostics import FileInfo
@@ -28,6 +31,7 @@ async def read_file_info(database: Database) -> FileInfo | None:
 def _inspect_file(connection: Connection, name: str) -> FileInfo:
     path = Path(name).absolute()
     kind = file_system(path.parent)
+    raw: Any = connection.connection.driver_connection
     return FileInfo(
         path=str(path),
         journal_mode=str(connection.execute(text("PRAGMA journal_mode")).scalar()),
@@ -37,4 +41,6 @@ def _inspect_file(connection: Connection, name: str) -> FileInfo:
         size=path.stat().st_size,
         free=shutil.disk_usage(path.parent).free,
         is_writable=os.access(path, os.W_OK) and os.access(path.parent, os.W_OK),
+        version_with_race=sqlite3.sqlite_version if has_checkpoint_race(sqlite3.sqlite_version_info) else None,
+        is_shared=is_shared(raw),
     )

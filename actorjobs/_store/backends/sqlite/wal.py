@@ -13,6 +13,8 @@ from __future__ import annotations
 import os
 import sqlite3
 
+from actorjobs._store.backends.sqlite.locks import begin_in_turn
+
 CHECKPOINT_FRAMES = 1000
 """The length of the log at which SQLite and Litestream checkpoint by default."""
 MAX_OVERWRITE_BYTES = 256 << 20
@@ -26,7 +28,9 @@ _SALTS = slice(16, 24)
 class WalPurge:
     """The removal of the frames that the log contains at the first try."""
 
-    def __init__(self, database: str) -> None:
+    def __init__(self, database: str, lock_timeout: float) -> None:
+        self._database = database
+        self._lock_timeout = lock_timeout
         self._path = f"{os.path.realpath(database)}-wal"
         self._salts: bytes | None = None
         self._frames = 0
@@ -39,9 +43,13 @@ class WalPurge:
             self._overwrite(connection)
             return True
         connection.execute("COMMIT")
-        # The next write transaction restores the timeout.
-        connection.execute(f"PRAGMA busy_timeout={READER_TIMEOUT_MILLISECONDS}")
-        is_busy, self._frames, _ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        # This checkpoint takes the write lock itself. But if another writer keeps the lock,
+        # SQLite checkpoints without it, which is the race that `checkpoints` describes. So
+        # wait for the current writer, and keep the next one from starting.
+        with begin_in_turn(connection, self._database, self._lock_timeout):
+            connection.execute("COMMIT")
+            connection.execute(f"PRAGMA busy_timeout={READER_TIMEOUT_MILLISECONDS}")
+            is_busy, self._frames, _ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         return not is_busy
 
     def prompt_restart(self, connection: sqlite3.Connection) -> None:

@@ -6,7 +6,6 @@ import asyncio
 import os
 import random
 import re
-import shutil
 import sqlite3
 import subprocess
 import sys
@@ -23,7 +22,6 @@ from alembic.migration import MigrationContext
 from sqlalchemy import Connection, create_engine, event, text
 from sqlalchemy.orm import Session
 
-import actorjobs as aj
 from actorjobs._model.run import Accepted, RunState
 from actorjobs._store.backends.registry import parse_url
 from actorjobs._store.backends.sqlite import database as sqlite
@@ -630,20 +628,3 @@ async def test_error_that_mentions_a_lock_is_not_a_lock_timeout(stores: Stores, 
     store = await stores.open(sqlite_url)
     with pytest.raises(StoreUnavailable, match="does not have the schema"):
         await store._database.read(lambda connection: connection.exec_driver_sql("SELECT blocked FROM actorjobs_runs"))
-
-
-@pytest.mark.parametrize(
-    ("setup", "warnings"),
-    [("CREATE TABLE orders (id)", 1), ("PRAGMA journal_mode=WAL; CREATE TABLE orders (id)", 0), ("ANALYZE", 0)],
-    ids=["shared", "already in WAL mode", "not shared"],
-)
-async def test_switching_a_shared_file_to_wal_warns_once(
-    sqlite_template: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, setup: str, warnings: int
-) -> None:
-    path = shutil.copy(sqlite_template, tmp_path / "shop.db")
-    with closing(sqlite3.connect(path)) as connection:
-        connection.executescript(f"PRAGMA journal_mode=DELETE; {setup}")
-    for _ in range(2):
-        async with aj.Runtime(store=f"sqlite:///{path}").client() as runtime:
-            await runtime.runs.list()
-    assert caplog.text.count("shop.db, which also contains your application's tables, to WAL mode") == warnings
