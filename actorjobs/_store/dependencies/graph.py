@@ -198,6 +198,24 @@ def is_active_parent(parent_id: ColumnElement[str], created_at: ColumnElement[An
     return is_found(journal)
 
 
+def spares_parent_a_repeat(table: FromClause = runs) -> ColumnElement[bool]:
+    """Build the SQL condition that a parent's retry would dispatch a succeeded run again, if it were deleted.
+
+    The retry finds a child only by its key or in its batch. A parent that is snoozing
+    keeps nothing, because a poller may never finish.
+    """
+    parent = runs.alias("repeater")
+    retryable = select(parent.c.id).where(
+        parent.c.id == table.c.parent,
+        parent.c.state.not_in([RunState.SUCCEEDED.value, RunState.SCHEDULED.value]),
+        or_(parent.c.continued_at.is_(None), parent.c.continued_at <= table.c.inserted_at),
+    )
+    key = table.c.idempotency_key
+    has_key = key.is_not(None) & ~key.startswith(CALLBACK_KEY_PREFIX)  # Each failure has a new callback.
+    has_succeeded = table.c.state == RunState.SUCCEEDED.value
+    return has_succeeded & (has_key | table.c.batch.is_not(None)) & is_found(retryable)
+
+
 def is_awaited(run_id: ColumnElement[str]) -> ColumnElement[bool]:
     """Build the SQL condition that a durable handler may still read a run's outcome."""
     waiter = runs.alias("waiter")
@@ -237,7 +255,8 @@ def is_needed() -> ColumnElement[bool]:
     # A key stays with the original run, and reaches the last replay through all of the others.
     carries_key = runs.c.idempotency_key.is_not(None) | exists(runs.c.replay_of)
     leads_to_replay = ~has_succeeded & carries_key & exists(runs.c.replayed_as)
-    return or_(is_input, leads_to_replay, is_awaited(runs.c.id), is_active_parent(runs.c.parent, runs.c.inserted_at))
+    is_needed_by_parent = is_active_parent(runs.c.parent, runs.c.inserted_at) | spares_parent_a_repeat()
+    return or_(is_input, leads_to_replay, is_awaited(runs.c.id), is_needed_by_parent)
 
 
 def find_current_link(connection: Connection, run_id: str) -> str:
