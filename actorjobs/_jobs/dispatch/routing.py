@@ -271,6 +271,12 @@ def dispatch_by_default(dispatcher: Callable[[], Dispatcher]) -> None:
     _default_factories.append(dispatcher)
 
 
+def load_default_dispatcher() -> None:
+    """Load the framework's runtime, if there is one, which imports the application's jobs."""
+    if _default_factories:
+        _default_factories[-1]()
+
+
 def open_dispatcher(dispatcher: Dispatcher) -> None:
     """Make a dispatcher available to `find_dispatcher`. Call this on its event loop."""
     _open[dispatcher] = get_running_loop()
