@@ -88,16 +88,23 @@ class PoolLoans:
             due[self._depths[run.id]].append(run)
 
         has_started = False
-        prefetched_depths = {self._get_depth(claim) for claim in pool.regular.mailbox.list_claims()}
-        for depth in sorted(prefetched_depths.union(due) - {0}, reverse=True):
-            prefetched = [claim for claim in pool.regular.mailbox.list_claims() if self._get_depth(claim) == depth]
+        by_depth = self._group_prefetched()
+        for depth in sorted({*by_depth, *due} - {0}, reverse=True):
+            prefetched = by_depth[depth]
             slots = self._provide(min(self._count_room(depth), len(prefetched) + len(due[depth])))
             if prefetched[:slots]:
                 pool.move_to_extra(prefetched[:slots], depth)
                 has_started = True
             if slots > len(prefetched):
                 has_started |= await self._claim(due[depth], slots - len(prefetched), depth)
+                by_depth = self._group_prefetched()  # Regular actors may have taken some during the claim.
         return has_started
+
+    def _group_prefetched(self) -> defaultdict[int, list[Claim]]:
+        by_depth = defaultdict[int, list[Claim]](list)
+        for claim in self._pool.regular.mailbox.list_claims():
+            by_depth[self._get_depth(claim)].append(claim)
+        return by_depth
 
     async def _claim(self, runs: Sequence[NeededRun], slots: int, depth: int) -> bool:
         run_ids = [run.id for run in _take_first(runs, max(slots, RUNS_PER_CLAIM))]
