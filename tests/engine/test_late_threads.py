@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable
 from typing import Any
 
 import anyio.from_thread
@@ -32,9 +32,9 @@ class Order(BaseModel):
 class Invoice:
     """Work whose first call blocks until `finish` is set, and then ends with `late()`."""
 
-    def __init__(self) -> None:
+    def __init__(self, finish: threading.Event) -> None:
         self.tenants: list[str | None] = []
-        self.finish = threading.Event()
+        self.finish = finish
         self.late: Callable[[], object] = lambda: None
 
     @property
@@ -56,11 +56,8 @@ class Invoice:
 
 
 @pytest.fixture
-def invoice(monkeypatch: pytest.MonkeyPatch) -> Iterator[Invoice]:
-    monkeypatch.setattr("actorjobs._worker.idle.BUSY_SECONDS", 0.002)  # The clock must advance past a blocked thread.
-    invoice = Invoice()
-    yield invoice
-    invoice.finish.set()
+def invoice(finish: threading.Event) -> Invoice:
+    return Invoice(finish)
 
 
 def declare(kind: str, send: Callable[[], int]) -> Any:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -31,9 +30,9 @@ class Item(BaseModel):
 class Work:
     """A function whose first call blocks until `finish` is set."""
 
-    def __init__(self) -> None:
+    def __init__(self, finish: threading.Event) -> None:
         self.events: list[str] = []
-        self.finish = threading.Event()
+        self.finish = finish
 
     def call(self) -> None:
         self.events.append("start")
@@ -48,11 +47,8 @@ class Work:
 
 
 @pytest.fixture
-def work(monkeypatch: pytest.MonkeyPatch) -> Iterator[Work]:
-    monkeypatch.setattr("actorjobs._worker.idle.BUSY_SECONDS", 0.002)  # The clock must advance past a blocked thread.
-    work = Work()
-    yield work
-    work.finish.set()
+def work(finish: threading.Event) -> Work:
+    return Work(finish)
 
 
 def declare(kind: str, work: Work, **options: Any) -> Any:
