@@ -9,23 +9,24 @@ from __future__ import annotations
 
 import logging
 import os
-import tomllib
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Literal
 
-from pydantic import Field, SecretStr, ValidationError, field_validator
+from pydantic import Field, PrivateAttr, SecretStr, ValidationError, field_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
 from actorjobs._model.lease import DEFAULT_LEASE, MAX_LEASE, MIN_LEASE
+from actorjobs._support.project import Project, find_project, get_sqlite_path
 from actorjobs._support.text import closest_match, did_you_mean
 from actorjobs._support.url_source import RenewableUrl, UrlSource
 from actorjobs.errors import InvalidOption
 
 __all__ = ["Settings"]
 
-DEFAULT_STORE = "sqlite:///actorjobs.db"
-"""The default database URL, a SQLite file in the current directory."""
+DEFAULT_FILE = "actorjobs.db"
+DEFAULT_STORE = f"sqlite:///{DEFAULT_FILE}"
+"""The default database URL, a SQLite file in the project's directory, or else in the working directory."""
 EMBEDDED = "embedded"
 """The `broker_url` value that selects no external broker."""
 PREFIX = "ACTORJOBS_"
@@ -44,31 +45,19 @@ _COMMON_GUESSES = {"database_url": "store_url", "db_url": "store_url"}
 logger = logging.getLogger("actorjobs")
 
 
-_parse_toml = lru_cache(maxsize=1)(tomllib.loads)
-"""A cached TOML parser. Without the cache, parsing dominates the loading time."""
-
-
 class _PyprojectSource(PydanticBaseSettingsSource):
-    """The `[tool.actorjobs]` table of `pyproject.toml` in the current directory."""
+    """The `[tool.actorjobs]` table of the project."""
 
     def __call__(self) -> dict[str, Any]:
-        path = Path("pyproject.toml")
-        if not path.is_file():
+        project = find_project()
+        if project is None:
             return {}
-        try:
-            document = _parse_toml(path.read_text(encoding="utf-8"))
-        except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
-            raise InvalidOption(f"Cannot read pyproject.toml: {error}") from None
-        try:
-            table: dict[str, Any] = {**document.get("tool", {}).get("actorjobs", {})}
-        except (AttributeError, TypeError):
-            raise InvalidOption("Expected [tool.actorjobs] in pyproject.toml to be a table.") from None
         setting_names = set(self.settings_cls.model_fields)
-        for name in table:
+        for name in project.table:
             if name not in setting_names:
                 hint = did_you_mean(name, setting_names)
-                raise InvalidOption(f"Unknown setting {name!r} in the [tool.actorjobs] table of pyproject.toml.{hint}")
-        return table
+                raise InvalidOption(f"Unknown setting {name!r} in the [tool.actorjobs] table of {project.file}.{hint}")
+        return project.table
 
     def get_field_value(self, field: Any, field_name: str) -> tuple[Any, str, bool]:
         return None, field_name, False
@@ -78,8 +67,8 @@ class Settings(BaseSettings):
     """The immutable configuration of a runtime.
 
     Each setting can be set in the environment as `ACTORJOBS_<NAME>`, or in the
-    `[tool.actorjobs]` table of `pyproject.toml` in the current directory. The
-    environment takes precedence. Durations are in seconds.
+    `[tool.actorjobs]` table of a `pyproject.toml` in the working directory or above it.
+    The environment takes precedence. Durations are in seconds.
 
     Use `Runtime.settings` to get an instance. It also reads `store_url`, `broker_url`,
     and `encryption_keys` from the file named by `ACTORJOBS_<NAME>_FILE`, if that
@@ -163,6 +152,9 @@ class Settings(BaseSettings):
     keep_expired: float | None = Field(default=7 * 86400.0, ge=0)
     """The retention of expired runs, 7 days by default."""
 
+    _store_project: Project | None = PrivateAttr(default=None)
+    """The project above the working directory, if it has determined the store."""
+
     @field_validator("keep_succeeded", "keep_dead_lettered", "keep_canceled", "keep_expired", mode="before")
     @classmethod
     def _parse_forever(cls, value: Any) -> Any:
@@ -181,10 +173,38 @@ class Settings(BaseSettings):
         return (init_settings, env_settings, _PyprojectSource(settings_cls))
 
 
-def check_store_is_explicit(settings: Settings) -> None:
-    """Raise `InvalidOption` if a broker is configured, but the store is left at its default."""
+def check_store_is_intended(settings: Settings) -> None:
+    """Check that the store is not one that the user has probably selected by accident.
+
+    Raises:
+        InvalidOption: The store is left at its default despite a broker or a misspelled
+            variable, or using the project's store would abandon another one.
+    """
+    if "store_url" not in settings.model_fields_set:
+        _check_default_store(settings)
+    project = settings._store_project  # pyright: ignore[reportPrivateUsage]
+    if project is None or not os.path.exists(DEFAULT_FILE):
+        return
+    path = get_sqlite_path(settings.store_url)
+    if path is None or os.path.realpath(path) != os.path.realpath(DEFAULT_FILE):
+        store = "the store_url of its [tool.actorjobs] table" if path is None else os.path.abspath(path)
+        raise InvalidOption(
+            f"Found two stores. The project at {os.path.abspath(project.file)} uses {store}, but "
+            f"{os.path.abspath(DEFAULT_FILE)} exists too, and no worker would perform its runs. "
+            f"Finish them with `actorjobs worker --burst --store {DEFAULT_STORE}` and delete that file, "
+            "or choose a store with ACTORJOBS_STORE_URL."
+        )
+
+
+def _check_default_store(settings: Settings) -> None:
+    for variable, setting in _find_misspellings(_list_variables()).items():
+        if setting.startswith("store_url"):
+            raise InvalidOption(
+                f"{variable} is not a setting, so runs would go to the default store, {DEFAULT_STORE}. "
+                f"Rename it to {PREFIX}{setting.upper()}, or unset it."
+            )
     # A worker that lacks the store URL would move published jobs into a private SQLite file.
-    if settings.broker_url != EMBEDDED and "store_url" not in settings.model_fields_set:
+    if settings.broker_url != EMBEDDED:
         raise InvalidOption(
             "Expected a store URL, because runs are recorded in a database even with a broker, got only a broker URL. "
             "Set ACTORJOBS_STORE_URL or Runtime(store=...) to the database that all your processes share. "
@@ -192,19 +212,37 @@ def check_store_is_explicit(settings: Settings) -> None:
         )
 
 
+def _list_variables() -> tuple[str, ...]:
+    return tuple(sorted(name for name in os.environ if name.startswith(PREFIX)))
+
+
 @lru_cache
-def _warn_about_misspellings(variables: tuple[str, ...]) -> None:
-    """Warn once about variables that resemble a setting.
+def _find_misspellings(variables: tuple[str, ...]) -> dict[str, str]:
+    """Return the variables that resemble a setting, with that setting, and warn about them once.
 
     Other unknown variables are ignored, because platforms such as Kubernetes set some
     with the same prefix.
     """
     setting_names = {*Settings.model_fields, *(f"{name}_file" for name in FROM_FILES)}
+    misspellings: dict[str, str] = {}
     for variable in variables:
         name = variable.removeprefix(PREFIX).lower()
         suggestion = _COMMON_GUESSES.get(name) or closest_match(name, setting_names, _MIN_SIMILARITY)
         if name not in setting_names and suggestion:
             logger.warning("%s is not a setting. Did you mean %s%s?", variable, PREFIX, suggestion.upper())
+            misspellings[variable] = suggestion
+    return misspellings
+
+
+def _use_store_of_project(settings: Settings) -> Settings:
+    """Resolve the table's store, or the default one, against the project's directory."""
+    project = find_project()
+    if project is None or not project.is_above:
+        return settings
+    resolved = settings.model_copy(update={"store_url": project.resolve_url(settings.store_url)})
+    resolved.model_fields_set.intersection_update(settings.model_fields_set)  # A default is still a default.
+    resolved._store_project = project  # pyright: ignore[reportPrivateUsage]
+    return resolved
 
 
 def _read_secret(variable: str, path: str) -> str:
@@ -278,7 +316,7 @@ def load_settings(**overrides: Any) -> Settings:
         print(settings.grace)
         ```
     """
-    _warn_about_misspellings(tuple(sorted(name for name in os.environ if name.startswith(PREFIX))))
+    _find_misspellings(_list_variables())
     values = {name: value for name, value in overrides.items() if value is not None}
     values |= {name: value.load_once() for name, value in values.items() if isinstance(value, UrlSource)}
     for setting in FROM_FILES:
@@ -292,5 +330,7 @@ def load_settings(**overrides: Any) -> Settings:
         name = str(first_error["loc"][0]) if first_error["loc"] else "settings"
         source = name if name in values else f"ACTORJOBS_{name.upper()}"
         raise InvalidOption(f"Invalid value for {source}: {first_error['msg']}.") from None
+    if "store_url" not in values and f"{PREFIX}STORE_URL" not in map(str.upper, os.environ):
+        settings = _use_store_of_project(settings)
     # Validation converts these URLs to plain strings.
     return settings.model_copy(update={name: url for name, url in values.items() if isinstance(url, RenewableUrl)})

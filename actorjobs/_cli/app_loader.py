@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from actorjobs._cli.store_options import get_store_option
 from actorjobs._runtime.runtime import Runtime
+from actorjobs._support.project import find_project
 from actorjobs.config import load_settings
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry.logs import enable_loggers
@@ -31,6 +32,10 @@ def load_app(app: str | None) -> Runtime:
             "No application specified. Pass it on the command line, set ACTORJOBS_APP, "
             f"or set `app` under [tool.actorjobs] in pyproject.toml. {FORMAT_HINT}"
         )
+    project = find_project()
+    if project is not None and project.is_above and project.table.get("app") == name:
+        add_cwd_to_path()
+        sys.path.insert(0, str(project.file.parent.resolve()))  # The table names a module of its own project.
     runtime = load_object(name, Runtime)
     if store := get_store_option():
         runtime._setting_overrides["store_url"] = store  # pyright: ignore[reportPrivateUsage]

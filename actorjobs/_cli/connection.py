@@ -19,7 +19,7 @@ from actorjobs._store.backends.registry import database_path, parse_url, redact_
 from actorjobs._store.store import Store, open_store
 from actorjobs._support import platform
 from actorjobs._support.clock import SystemClock
-from actorjobs.config import Settings, check_store_is_explicit
+from actorjobs.config import Settings, check_store_is_intended
 from actorjobs.errors import StoreUnavailable
 
 AppArgument = Annotated[
@@ -42,10 +42,10 @@ def require_store(settings: Settings) -> None:
     """Check that the store exists, as far as that is possible without connecting.
 
     Raises:
-        InvalidOption: A broker is configured without a store.
+        InvalidOption: The store was probably selected by accident.
         StoreUnavailable: Opening the store would create a SQLite file.
     """
-    check_store_is_explicit(settings)
+    check_store_is_intended(settings)
     if is_missing_file(settings):
         raise StoreUnavailable(
             f"There is no store at {redact_store_url(settings.store_url)}. Run `actorjobs db upgrade` to create it, "

@@ -9,7 +9,7 @@ from actorjobs._cli.connection import connected_store
 from actorjobs._store.backends.registry import database_path, parse_url, redact_store_url
 from actorjobs._store.schema.tables import HEAD
 from actorjobs._store.sql.migrate import REVISIONS
-from actorjobs.config import Settings, check_store_is_explicit
+from actorjobs.config import Settings, check_store_is_intended
 
 ADVICE = "Run `actorjobs db upgrade`, or start a worker, which upgrades a SQLite file automatically."
 
@@ -34,7 +34,7 @@ async def find_outdated(settings: Settings) -> Outdated | None:
     Raises:
         InvalidOption: A broker is configured without a store.
     """
-    check_store_is_explicit(settings)
+    check_store_is_intended(settings)
     url = parse_url(settings.store_url)
     path = database_path(url)
     if path is None:

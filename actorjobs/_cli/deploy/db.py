@@ -15,7 +15,7 @@ from actorjobs._cli.store_options import get_store_option
 from actorjobs._store.backends.registry import redact_store_url, upgrade_sql
 from actorjobs._store.schema.tables import HEAD
 from actorjobs._store.store import Store
-from actorjobs.config import Settings, check_store_is_explicit, load_settings
+from actorjobs.config import Settings, check_store_is_intended, load_settings
 
 app = typer.Typer(no_args_is_help=True)
 
@@ -98,7 +98,7 @@ def _print_version(version: str | None, settings: Settings, as_json: bool) -> No
 def _resolve_settings(app_name: str | None) -> Settings:
     # With --store, the application need not be importable.
     settings = load_settings() if get_store_option() else load_app_if_any(app_name).settings
-    check_store_is_explicit(settings)
+    check_store_is_intended(settings)
     return settings
 
 
