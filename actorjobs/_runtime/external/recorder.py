@@ -27,7 +27,7 @@ from actorjobs._jobs.policy import PolicyFailed
 from actorjobs._jobs.tenant import tenant
 from actorjobs._model import tracestate
 from actorjobs._model.payload_fingerprint import BodyFormat, digest_body
-from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, ReceivedEnvelope, is_run_id, new_traceparent
+from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, ReceivedEnvelope, Run, is_run_id, new_traceparent
 from actorjobs._model.unset_fields import UnsetFields
 from actorjobs._tasks import Canceled, guard_cancellation
 from actorjobs.errors import (
@@ -76,14 +76,14 @@ class JobRecorder:
             with within_trace_of(message.text_headers):
                 envelope = await self._build_envelope(queue, message)
                 with tenant(envelope.tenant):
-                    await self._dispatch_with_retries(envelope)
+                    await self._dispatch_with_retries(envelope, message)
         finally:
             external_publisher.reset(token)
 
-    async def _dispatch_with_retries(self, envelope: Envelope) -> None:
+    async def _dispatch_with_retries(self, envelope: Envelope, message: JobMessage) -> None:
         for number in range(1, MAX_TRIES + 1):
             try:
-                await self._dispatch(envelope)
+                await self._dispatch(envelope, message)
             except Exception as error:
                 if isinstance(error, ActorJobsError) and not isinstance(error, PolicyFailed | Canceled):
                     raise
@@ -96,7 +96,7 @@ class JobRecorder:
             else:
                 return
 
-    async def _dispatch(self, envelope: Envelope) -> None:
+    async def _dispatch(self, envelope: Envelope, message: JobMessage) -> None:
         """Try the dispatch once.
 
         Raises:
@@ -110,6 +110,8 @@ class JobRecorder:
             is_waiting_for_store = True  # `call_next` includes the policy, which has a shorter timeout of its own.
             try:
                 accepted = await self._check_run_id(outgoing, call_next)
+                if accepted.existing:
+                    await self._check_routing_key(outgoing, message, accepted.run_id)
             except Exception as error:
                 is_waiting_for_store = isinstance(error, StoreUnavailable)
                 raise
@@ -151,6 +153,43 @@ class JobRecorder:
                 run_id=run.id,
             )
         return accepted
+
+    async def _check_routing_key(self, envelope: Envelope, message: JobMessage, run_id: str) -> None:
+        """Check that an event with the ID of an existing run is the event that created it.
+
+        A retry or dead-letter exchange can change the routing key, so a message's earlier
+        keys count too. A message or a run without a routing key is not known to differ.
+
+        Raises:
+            IdempotencyConflict: The run was created by an event with another routing key.
+        """
+        if message.routing_key is None:
+            return
+        run = await self._find_run_with_same_id(envelope, run_id)
+        if run is None or "routing_key" not in run.meta:
+            return
+        keys = map(_escape_nul, [message.routing_key, *message.earlier_routing_keys])
+        if run.meta["routing_key"] not in (envelope.meta.get("routing_key"), *keys):  # Middleware may change `meta`.
+            raise IdempotencyConflict(
+                f"The message's ID is already used by run {run.id} of {run.job}, which has a different routing key. "
+                "Give each event its own ID.",
+                run_id=run.id,
+            )
+
+    async def _find_run_with_same_id(self, envelope: Envelope, run_id: str) -> Run | None:
+        """Return the run with the message's ID, or `None` if the message matched `run_id` only as a unique job."""
+        runs = await self._store.runs.get_existing([run_id])
+        if not runs:
+            raise StoreUnavailable(f"Run {run_id} was deleted while a message was compared with it.")
+        while runs:
+            [run] = runs
+            has_same_key = run.idempotency_key is not None and run.idempotency_key == envelope.idempotency_key
+            if has_same_key or run.id == envelope.id:
+                return run
+            if run.replay_of is None:
+                break
+            runs = await self._store.runs.get_existing([run.replay_of])  # A replay stands in for the key's holder.
+        return None
 
     def _resolve_job(self, queue: str, message: JobMessage) -> str:
         subscriptions = self._registry.subscriptions
@@ -253,11 +292,16 @@ def _read_fields(message: JobMessage) -> dict[str, Any]:
 
 
 def _add_routing_key(envelope: Envelope, routing_key: str | None) -> Envelope:
-    """Add the routing key to `meta`, and escape any NUL character, which cannot be stored."""
+    """Add the routing key to `meta`."""
     if routing_key is None:
         return envelope
-    meta = {**envelope.meta, "routing_key": routing_key.replace("\0", r"\x00")}
+    meta = {**envelope.meta, "routing_key": _escape_nul(routing_key)}
     return envelope.model_copy(update=check_options({"meta": meta}))
+
+
+def _escape_nul(text: str) -> str:
+    """Escape any NUL character, which cannot be stored."""
+    return text.replace("\0", r"\x00")
 
 
 def _to_key(message_id: str) -> str:
