@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from actorjobs._jobs.options.spec import check_queue_name
 from actorjobs._support.clock import Clock
+from actorjobs._support.text import plural
 from actorjobs.config import EMBEDDED, Settings
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry import _conventions as conventions
@@ -46,6 +47,13 @@ class OpenTopology:
         """Return a one-line description of each resource."""
         return [self._rabbitmq.describe_resource(resource) for resource in self._topology.resources(self.queues)]
 
+    def describe_transient(self) -> list[str]:
+        """Describe the resources that workers declare, which exist only while they run."""
+        return [
+            f"exchange {self._topology.workers} (fanout, while any worker is connected)",
+            f"queue {self._topology.worker_queue('<id>')} (exclusive, one per connected worker)",
+        ]
+
     async def apply(self) -> None:
         """Declare the missing resources.
 
@@ -57,9 +65,20 @@ class OpenTopology:
             await declarer.shared(connection)
             await declarer.queue(connection, *self.queues)
 
-    async def delete(self) -> None:
-        """Delete the resources, including the messages in the queues."""
+    async def delete(self, *, protect_rejected: bool = False) -> None:
+        """Delete the resources, including the messages in the queues.
+
+        Raises:
+            InvalidOption: `protect_rejected` is set, and there are rejected messages.
+        """
+        rejected = self._topology.rejected
         async with self._rabbitmq.connect_first(self._url, name="actorjobs:topology") as connection:
+            if protect_rejected and (count := await self._rabbitmq.count_messages(connection, rejected)):
+                raise InvalidOption(
+                    f"Nothing was deleted, because {rejected} holds {plural(count, 'rejected message')} and is shared "
+                    "by all queues. Republish or purge its messages first, or omit -Q to delete them too. To delete "
+                    f"only one queue, run `rabbitmqctl delete_queue {self._topology.work_queue(self.queues[0])}`."
+                )
             await self._rabbitmq.Declarer(self._topology).delete(connection, self.queues)
 
     async def verify(self) -> list[Difference]:

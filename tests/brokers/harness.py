@@ -19,6 +19,7 @@ from actorjobs._brokers.rabbitmq import Topology
 from actorjobs._brokers.rabbitmq.notifier import RabbitNotifier
 from actorjobs._engine.fetcher import Load
 from actorjobs._model.claims import NextAttempt
+from actorjobs._store.sql.dialect import Identity
 from actorjobs._support.clock import SystemClock
 from actorjobs.config import Settings
 from tests.brokers.recording import Message, Publish, RecordingBroker
@@ -95,6 +96,7 @@ class StubStore:
     """The parts of a store that a notifier uses."""
 
     def __init__(self) -> None:
+        self.identity = Identity("store-1", "shop")
         self.depth = self
         self.queues = self
         self.notified: list[tuple[str, int | None]] = []

@@ -41,6 +41,7 @@ Modules:
     notifier: Assemble the other modules into a `Notifier`. Start reading here.
     topology, declaration: Describe and declare the work queues, the delay queues, and
         the rejected-messages queue.
+    membership: Refuse to consume beside the workers of another store.
     notifications: Publish one notification per run, within a budget and without
         confirms.
     confirms: Publish job messages and rejected copies, with confirms.
@@ -60,7 +61,7 @@ because aiormq can publish a batch without waiting for each write.
 
 from actorjobs._brokers.rabbitmq.confirms import JobPublisher
 from actorjobs._brokers.rabbitmq.connection import connect_first
-from actorjobs._brokers.rabbitmq.declaration import Declarer, Difference, describe_resource
+from actorjobs._brokers.rabbitmq.declaration import Declarer, Difference, count_messages, describe_resource
 from actorjobs._brokers.rabbitmq.topology import Topology
 from actorjobs._brokers.rabbitmq.url import BrokerUrl, parse_broker_url
 
@@ -71,6 +72,7 @@ __all__ = [
     "JobPublisher",
     "Topology",
     "connect_first",
+    "count_messages",
     "describe_resource",
     "parse_broker_url",
 ]

@@ -125,6 +125,7 @@ class Declarer:
                     await call_driver(channel.exchange_delete(resource.name))
                 elif isinstance(resource, BrokerQueue):
                     await call_driver(channel.queue_delete(resource.name))
+        await delete_unused_exchange(connection, self.topology.workers)
 
     async def verify(self, connection: Connection, queues: Sequence[str]) -> list[Difference]:
         """Return the differences from the expected topology, without changing anything."""
@@ -150,6 +151,16 @@ async def exists(connection: Connection, queue: str) -> bool:
     error = await _try_declare(connection, BrokerQueue(queue, {}), passive=True)
     if isinstance(error, ChannelNotFoundEntity):
         return is_node_down(str(error))
+    return True
+
+
+async def delete_unused_exchange(connection: Connection, name: str) -> bool:
+    """Delete an exchange unless it has a binding, and return whether it is gone."""
+    async with connection.temporary_channel() as channel:
+        try:
+            await call_driver(channel.exchange_delete(name, if_unused=True))
+        except ChannelPreconditionFailed:
+            return False
     return True
 
 

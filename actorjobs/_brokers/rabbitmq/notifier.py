@@ -44,6 +44,7 @@ from actorjobs._brokers.rabbitmq.consumer import QueueConsumer
 from actorjobs._brokers.rabbitmq.declaration import Declarer, count_messages, exists, fetch_depths
 from actorjobs._brokers.rabbitmq.depth import DepthReconciler
 from actorjobs._brokers.rabbitmq.intake import Intake
+from actorjobs._brokers.rabbitmq.membership import Membership
 from actorjobs._brokers.rabbitmq.notifications import Publisher
 from actorjobs._brokers.rabbitmq.policies import FULL, PolicyMonitor
 from actorjobs._brokers.rabbitmq.replies import is_capacity_limit
@@ -51,6 +52,7 @@ from actorjobs._brokers.rabbitmq.topology import Topology
 from actorjobs._brokers.rabbitmq.url import parse_broker_url
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.run import new_id
+from actorjobs._store.sql.dialect import Identity
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs._tasks import run_concurrently
@@ -91,6 +93,8 @@ class RabbitNotifier(Notifier):
             store=store, notifier=self, publisher=self._publisher, policies=self._policies, clock=clock
         )
         self._consumers: dict[str, QueueConsumer] = {}
+        self._identity: Identity | None = None
+        """The store's identity at startup. If it changed later, workers would refuse each other."""
         self._name = new_id()[-12:]
         self._deletion_seen_at = -math.inf
         self._publishing = self._create_session("publish", self._publish)
@@ -178,6 +182,7 @@ class RabbitNotifier(Notifier):
     async def listen(self, queues: Sequence[str], record: RecordJob | None = None) -> None:
         await super().listen(queues)
         self._intake.record = record
+        self._identity = self._store.identity
         self._consumers = {
             queue: QueueConsumer(
                 queue=queue,
@@ -304,6 +309,9 @@ class RabbitNotifier(Notifier):
     async def _consume(self, connection: Connection) -> None:
         """Consume each queue in its own task, until one task loses the connection."""
         await self._declare_consumed(connection)
+        assert self._identity is not None, "The store opens before its worker starts."
+        membership = Membership(connection, self.topology, store=self._identity, clock=self._clock)
+        await membership.join()
         logger.info("Connected to RabbitMQ %s at %s", connection.version, connection.host)
         self._consuming.ready()
         self.wake()  # Notifications may have been missed while disconnected.
@@ -314,6 +322,7 @@ class RabbitNotifier(Notifier):
             *depth_loops,
             self._reconciler.watch_unconsumed(self._consumers),
             self._maintain_shared_queues(connection),
+            self._maintain_membership(membership),
         )
 
     async def _declare_consumed(self, connection: Connection) -> None:
@@ -341,6 +350,12 @@ class RabbitNotifier(Notifier):
             with suppress(TopologyMismatch, BrokerLimitReached):
                 await self._detect_deletion(connection)
                 await self._declarer.shared(connection)
+
+    async def _maintain_membership(self, membership: Membership) -> None:
+        """Join again periodically, in case an operator or a policy has deleted the membership."""
+        while True:
+            await self._clock.sleep(REDECLARE_INTERVAL)
+            await membership.join()
 
     async def _detect_deletion(self, connection: Connection) -> None:
         """Report a deleted delay queue, which has no consumers and so expires first."""

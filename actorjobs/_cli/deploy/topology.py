@@ -28,10 +28,11 @@ def show(queues: QueuesOption = None, app_name: AppOption = None, as_json: JsonO
     """Print the required exchanges, queues and bindings without connecting."""
     topology = _load_topology(app_name, queues)
     lines = topology.describe()
+    transient = topology.describe_transient()
     if as_json:
-        print_json({"namespace": topology.namespace, "parts": lines})
+        print_json({"namespace": topology.namespace, "parts": lines, "transient_parts": transient})
         return
-    for line in lines:
+    for line in lines + transient:
         print_line(line)
 
 
@@ -57,16 +58,16 @@ def delete(
     """Delete all of the namespace's resources.
 
     Runs stay in the store, but rejected messages and published jobs that no worker has
-    recorded yet are lost.
+    recorded yet are lost. With -Q, nothing is deleted if there are rejected messages.
     """
     topology = _load_topology(app_name, queues)
     resources = topology.describe()
+    losses = "unrecorded jobs" if queues else "unrecorded jobs and rejected messages"
     if yes or typer.confirm(
-        f"Delete {plural(len(resources), 'resource')} in namespace {topology.namespace}, "
-        "including any unrecorded jobs and rejected messages?",
+        f"Delete {plural(len(resources), 'resource')} in namespace {topology.namespace}, including any {losses}?",
         err=True,
     ):
-        asyncio.run(topology.delete())
+        asyncio.run(topology.delete(protect_rejected=bool(queues)))
         print_result({"deleted": len(resources)}, f"Deleted {plural(len(resources), 'resource')}.", as_json)
 
 

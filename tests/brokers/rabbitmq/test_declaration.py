@@ -173,7 +173,7 @@ async def test_delete_removes_every_queue_and_exchange(
 ) -> None:
     await Declarer(TOPOLOGY).delete(recorded_connection, ["work", "other"])
     assert {frame.queue for frame in rabbit.sent(Queue.Delete)} == {REJECTED, DELAY, WORK, OTHER}
-    assert {frame.exchange for frame in rabbit.sent(Exchange.Delete)} == {DELAY, DELAY_OUT}
+    assert {frame.exchange for frame in rabbit.sent(Exchange.Delete)} == {DELAY, DELAY_OUT, TOPOLOGY.workers}
 
 
 async def test_queue_exists_unless_it_is_not_found_on_a_running_node(

@@ -57,7 +57,7 @@ REFUSED = ConnectionRefusedError("Connection refused")
 
 
 def declared_queues(rabbit: RecordingBroker) -> list[str]:
-    return [frame.queue for frame in rabbit.sent(Queue.Declare) if not frame.passive]
+    return [frame.queue for frame in rabbit.sent(Queue.Declare) if frame.durable and not frame.passive]
 
 
 # Starting and stopping
