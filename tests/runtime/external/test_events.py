@@ -229,7 +229,7 @@ async def test_every_run_from_an_exchange_has_its_routing_key(broker: Broker) ->
     await broker.publish(echo.name, BODY, message_id="direct")
     async with broker.runtime(created, audit) as worker:
         await wait_until_recorded(worker, 5)
-        await broker.emit("order.8", BODY, message_id="pattern")  # Another key doesn't make it a new event.
+        await broker.emit("a\0b", BODY, message_id="header", headers={"actorjobs-job": "undeployed"})  # A duplicate.
         runs = await wait_until_recorded(worker, 6)
     assert {run.idempotency_key: (run.job, run.meta) for run in runs} == {
         "exact": (created.name, {"routing_key": "order.placed"}),
