@@ -44,12 +44,20 @@ from actorjobs._model.run import new_id
 from actorjobs._store.sql.dialect import Identity
 from actorjobs._support.clock import Clock
 from actorjobs._support.text import one_line
-from actorjobs.errors import BrokerUnavailable, TopologyMismatch
+from actorjobs.errors import BrokerUnavailable, InvalidOption, TopologyMismatch
 
 logger = logging.getLogger("actorjobs.broker")
 
 MAX_TRIES = 6
 RETRY_DELAY = 0.2
+
+
+class NamespaceInUse(TopologyMismatch, InvalidOption):
+    """A worker of another store is consuming the namespace.
+
+    Like a port that is in use, this is a usage error, so a supervisor exits instead of
+    restarting its processes forever.
+    """
 
 
 class _Outcome(Enum):
@@ -80,7 +88,7 @@ class Membership:
         keeps a worker from consuming the queues that exist.
 
         Raises:
-            TopologyMismatch: A worker of another store is consuming the namespace.
+            NamespaceInUse: A worker of another store is consuming the namespace.
             BrokerUnavailable: The connection was lost, or every try was interrupted.
         """
         try:
@@ -89,7 +97,7 @@ class Membership:
             self._warn(error)
             return
         if outcome is _Outcome.TAKEN:
-            raise TopologyMismatch(
+            raise NamespaceInUse(
                 f"A worker of another store is consuming the namespace {self._topology.namespace!r} in RabbitMQ, so "
                 "each store would get only some of the published jobs. Use another namespace (ACTORJOBS_NAMESPACE) or "
                 "virtual host, use the same store (ACTORJOBS_STORE_URL), or stop the other workers. "

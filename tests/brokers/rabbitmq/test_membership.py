@@ -200,7 +200,7 @@ async def test_command_exits_cleanly_and_a_killed_worker_frees_the_namespace(
     async with make_runtime("eu"):
         refused = await start(stderr=asyncio.subprocess.PIPE)
         _, errors = await refused.communicate()
-    assert refused.returncode == 1
+    assert refused.returncode == 2  # A supervisor exits too, instead of restarting the process.
     assert REFUSAL in " ".join(errors.decode().split())
     assert b"Traceback" not in errors
     await becomes(is_released)
