@@ -328,7 +328,8 @@ class Runtime(DispatchMixin, Dispatcher):
             SchemaOutdated: The database schema is incompatible with this version.
             BrokerUnavailable: RabbitMQ rejected the connection, for example because of
                 a wrong password. A broker that is merely down is not an error.
-            TopologyMismatch: A RabbitMQ queue or exchange cannot be declared or used.
+            TopologyMismatch: A RabbitMQ queue or exchange cannot be declared or used,
+                or a worker of another store is consuming the namespace.
         """
         forbid_runtime_in_child(pools=True)
         preload(*WORKER_MODULES)

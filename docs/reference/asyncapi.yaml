@@ -35,6 +35,15 @@ channels:
       rejected: { $ref: "#/components/messages/rejected" }
     bindings:
       amqp: { is: queue, queue: { durable: true, exclusive: false, autoDelete: false } }
+  worker:
+    address: "aj.v2:{namespace}:workers.{id}"
+    description: A connected worker's queue, which carries no messages. It is bound to the auto-delete exchange
+      `aj.v2:{namespace}:workers`, whose arguments identify the store.
+    parameters:
+      namespace: { $ref: "#/components/parameters/namespace" }
+      id: { description: A unique ID for the connection. }
+    bindings:
+      amqp: { is: queue, queue: { durable: false, exclusive: true, autoDelete: false } }
 
 operations:
   recordJob:

@@ -153,6 +153,28 @@ async def test_restricted_users_report_no_health_errors(client: aj.Runtime, work
     ]
 
 
+async def test_restricted_worker_keeps_out_another_store(
+    node: Node, options: dict[str, Any], worker: aj.Runtime, tmp_path: Path
+) -> None:
+    options |= {"store": f"sqlite:///{tmp_path}/other.db"}
+    with pytest.raises(TopologyMismatch, match="another store"):
+        await aj.Runtime(broker=broker_url(node, "actorjobs-worker"), **options).open()
+
+
+async def test_worker_without_access_to_the_workers_exchange_consumes(
+    node: Node, options: dict[str, Any], without_declaring: None, caplog: pytest.LogCaptureFixture
+) -> None:
+    await grant(node, "actorjobs-worker", configure="^$", read=r"^aj\.v2:default:(q\..*|rejected)$")
+    try:
+        async with aj.Runtime(broker=broker_url(node, "actorjobs-worker"), **options) as worker:
+            async with aj.Producer(broker_url(node, "actorjobs-producer")) as producer:
+                await producer.dispatch(quick)
+            await becomes(lambda: worker.runs.list(state=RunState.SUCCEEDED))
+    finally:
+        await grant(node, "actorjobs-worker")
+    assert "undetected" in caplog.text
+
+
 async def test_running_run_is_canceled(client: aj.Runtime, worker: aj.Runtime, latch: Latch) -> None:
     handle = await client.dispatch(wait)
     await until(lambda: len(latch.started) == 1)
