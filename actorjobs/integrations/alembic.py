@@ -11,7 +11,9 @@ __all__ = ["include_name"]
 def include_name(name: str | None, type_: str, parent_names: Mapping[str, Any]) -> bool:
     """Exclude the actorjobs tables, so that autogenerate does not drop them.
 
-    Pass this function to `context.configure(include_name=...)` in Alembic's `env.py`.
+    The Alembic plugin of actorjobs does this automatically. Pass this function to
+    `context.configure(include_name=...)` in `env.py` only if the plugin isn't loaded,
+    as in a frozen application without package metadata.
 
     Args:
         name: The name of the database object.

@@ -252,7 +252,8 @@ async def test_new_file_is_migrated_automatically(stores: Stores, tmp_path: Path
 
 async def test_migrated_schema_matches_metadata(sqlite_url: str) -> None:
     engine = create_engine(sqlite_url)
-    options = {"compare_type": True, "include_object": _is_not_the_version}
+    plugins = ["alembic.autogenerate.*", "~alembic.autogenerate.actorjobs"]
+    options = {"compare_type": True, "include_object": _is_not_the_version, "autogenerate_plugins": plugins}
     with engine.connect() as connection:
         assert compare_metadata(MigrationContext.configure(connection, opts=options), metadata) == []
     engine.dispose()
