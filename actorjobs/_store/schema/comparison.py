@@ -1,7 +1,6 @@
 """Comparison of a database's tables with the tables that this release declares.
 
-A version number is not enough: builds between releases share the same number, and
-tables can be altered or restored by hand.
+A version number is not enough: tables can be altered or restored by hand.
 """
 
 from __future__ import annotations

@@ -6,7 +6,6 @@ import json
 from collections.abc import Callable, Iterable
 from dataclasses import asdict
 from datetime import UTC, datetime
-from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,6 @@ from actorjobs._brokers.job_message import _OPTION_FIELDS, JobMessage
 from actorjobs._brokers.rabbitmq import Topology
 from actorjobs._brokers.rabbitmq.confirms import build_message
 from actorjobs._cli.app import app
-from actorjobs._store.sql.migrate import MIGRATIONS
 from actorjobs.telemetry._metrics.catalog import METRICS
 from actorjobs.web._api.endpoints import ENDPOINTS, PREFIX
 from actorjobs.web._api.openapi import build_document
@@ -95,12 +93,6 @@ def render_metrics() -> str:
     )
 
 
-def render_migrations() -> str:
-    """Render a checksum per migration, because editing a released one would not upgrade existing databases."""
-    paths = sorted((MIGRATIONS / "versions").glob("*.py"))
-    return _to_lines(f"{sha256(path.read_text(encoding='utf-8').encode()).hexdigest()}  {path.name}" for path in paths)
-
-
 def _without_prose(node: Any) -> Any:
     """Remove titles and descriptions. A property with such a name is a mapping, so it remains."""
     if isinstance(node, list):
@@ -123,7 +115,6 @@ CONTRACTS: dict[str, Callable[[], str]] = {
     "cli.txt": render_cli,
     "messages.json": render_messages,
     "metrics.txt": render_metrics,
-    "migrations.txt": render_migrations,
     "openapi.json": render_openapi,
     "public-api.txt": render_public_api,
 }

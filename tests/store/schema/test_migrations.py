@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncGenerator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ from actorjobs._store.sql.migrate import REVISIONS, current_version, upgrade
 from actorjobs._store.store import open_store
 from actorjobs._support.clock import SystemClock
 from tests.project.compatibility.next_release import NEXT, add_next_migration
-from tests.project.compatibility.schemas import describe_schema
+from tests.project.compatibility.schemas import build_schema, describe_schema
 from tests.store.conformance.support import envelope, insert_runs
 from tests.store.databases import (
     UNRELEASED_SCHEMA_ERROR,
@@ -98,7 +99,7 @@ def test_migration_does_not_disturb_a_migration_of_the_application(tmp_path: Pat
 
 @pytest.mark.quick_everywhere
 async def test_upgrade_can_be_reverted(
-    empty_urls: list[str], stores: Stores, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    every_server: str | None, empty_urls: list[str], stores: Stores, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = empty_urls[0]
     store = await stores.create(url)
@@ -114,8 +115,15 @@ async def test_upgrade_can_be_reverted(
     await insert_runs(await stores.open(url), envelope())
     async with store.engine.connect() as connection:
         assert await connection.scalar(text("SELECT count(*) FROM actorjobs_runs")) == 3
+
+    for revision in reversed(REVISIONS[:-1]):
+        await store.downgrade()
+        assert await store.schema_version() == revision
     with pytest.raises(aj.InvalidOption, match=f"no schema before {REVISIONS[0]}"):
         await store.downgrade()
+    async with store.engine.connect() as connection:
+        downgraded = await connection.run_sync(lambda connection: set(describe_schema(connection)))
+    assert downgraded == await build_schema(every_server or "sqlite", partial(upgrade, revision=REVISIONS[0]))
 
 
 async def test_unreleased_schema_is_rejected_and_left_unchanged(empty_urls: list[str], stores: Stores) -> None:

@@ -114,6 +114,28 @@ async def trip(ctx: aj.DurableContext) -> None:
         raise
 
 
+@aj.job("rent", limits=aj.Ordered(by="car", on_dead_letter="hold"))
+async def rent(ctx: aj.DurableContext, car: str) -> None:
+    async def record(step: str) -> None:
+        if step == "pay" and ctx.meta["case"] == "durable, key taken":
+            raise aj.Fail("The reservation stands.")
+        calls.append(f"{step} {car}")
+
+    await ctx.step("reserve", record, "reserve")
+    try:
+        await ctx.step("pay", record, "pay")
+    except aj.RunCanceled:
+        await ctx.compensate("release", record, "release")
+        raise
+
+
+@aj.job("invite", retries=1, retry_delay=DELAY_SECONDS)
+async def invite(ctx: aj.JobContext) -> None:
+    await echo.options(queue="paused", idempotency_key="invitation", meta={"case": "child"}).dispatch("invited")
+    if ctx.attempt == 1:
+        raise ConnectionError("The parent is canceled while it waits for its retry.")
+
+
 @aj.job("render", version=2, unique=aj.Unique())
 async def render(document: int, locale: str = "en") -> None:
     """Do nothing. The unique key includes the version, and omits the default."""
@@ -127,6 +149,21 @@ class Export(aj.Job[Row, None]):
     async def perform(self, payload: Row, ctx: aj.JobContext) -> None: ...
 
 
-def make_runtime(store: str, clock: aj.types.Clock) -> aj.Runtime:
-    jobs = [echo, append, flaky, stream, order, ledger, insert, summarize, reindex, transfer, trip, render]
-    return aj.Runtime(store=store, clock=clock, jobs=jobs, context=lambda: nullcontext(clock))
+def make_runtime(store: str, clock: aj.types.Clock, namespace: str = "default") -> aj.Runtime:
+    jobs = [
+        echo,
+        append,
+        flaky,
+        stream,
+        order,
+        ledger,
+        insert,
+        summarize,
+        reindex,
+        transfer,
+        trip,
+        render,
+        rent,
+        invite,
+    ]
+    return aj.Runtime(store=store, namespace=namespace, clock=clock, jobs=jobs, context=lambda: nullcontext(clock))

@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import AsyncGenerator
-from contextlib import closing
-from datetime import timedelta
 from pathlib import Path
 
 import pytest
-import sqlalchemy as sa
 
 import actorjobs as aj
+from actorjobs._store.schema.tables import HEAD
 from actorjobs._store.sql.migrate import upgrade
-from tests.project.compatibility.next_release import NEXT, add_next_migration
 from tests.project.compatibility.releases import jobs
+from tests.project.compatibility.releases.stores import STORES, UPGRADED_AT, call, load_store, migrate, read_cases
 from tests.project.compatibility.schemas import build_schema, describe_schema
 from tests.support.waiting import TIMEOUT_SECONDS
 
-STORES = {path.parent.name: path for path in sorted(Path(__file__).parent.glob("*/store.sql"))}
 STATES = ("scheduled", "queued", "running", "retrying", "succeeded", "dead_lettered", "canceled", "expired")
 RESULTS = {
     **{state: state for state in STATES},
@@ -46,14 +42,17 @@ REMAINING_CALLS = [
 
 @pytest.fixture
 def clock() -> aj.VirtualClock:
-    return aj.VirtualClock(jobs.CREATED_AT + timedelta(minutes=3))
+    return aj.VirtualClock(UPGRADED_AT)
 
 
 @pytest.fixture(params=STORES)
-def store_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    with closing(sqlite3.connect(tmp_path / "store.db")) as connection:
-        connection.executescript(STORES[request.param].read_text(encoding="utf-8"))
-    return f"sqlite:///{tmp_path}/store.db"
+async def store_url(request: pytest.FixtureRequest, every_server: str | None, tmp_path: Path) -> AsyncGenerator[str]:
+    async with load_store(request.param, every_server, tmp_path) as url:
+        if every_server is not None:  # Opening a SQLite file upgrades it.
+            with pytest.raises(aj.errors.SchemaOutdated, match="Run `actorjobs db upgrade`"):
+                await aj.Runtime(store=url).open()
+            await migrate(url)
+        yield url
 
 
 @pytest.fixture
@@ -62,19 +61,11 @@ async def client(store_url: str, clock: aj.VirtualClock) -> AsyncGenerator[aj.Ru
         yield runtime
 
 
-async def read_cases(runtime: aj.Runtime) -> dict[str, aj.types.Run]:
-    runs = await runtime.runs.list(limit=100)
-    cases = {run.meta["case"]: run for run in runs}
-    assert len(cases) == len(runs)
-    return cases
-
-
 @pytest.mark.slow
 @pytest.mark.usefixtures("client")
-async def test_upgraded_schema_equals_a_new_schema(store_url: str) -> None:
-    with sa.create_engine(store_url, poolclass=sa.NullPool).connect() as connection:
-        upgraded = set(describe_schema(connection))
-    assert upgraded == await build_schema("sqlite", upgrade)
+async def test_upgraded_schema_equals_a_new_schema(store_url: str, every_server: str | None) -> None:
+    upgraded = await call(store_url, lambda connection: set(describe_schema(connection)))
+    assert upgraded == await build_schema(every_server or "sqlite", upgrade)
 
 
 @pytest.mark.slow
@@ -97,13 +88,10 @@ async def test_stored_keys_still_deduplicate(client: aj.Runtime) -> None:
         assert (await jobs.echo.options(idempotency_key="once").dispatch("succeeded")).id == cases["succeeded"].id
 
 
-async def test_runs_finish_after_an_upgrade_without_repeating_work(
-    store_url: str, clock: aj.VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    add_next_migration(tmp_path, monkeypatch)
+async def test_runs_finish_after_an_upgrade_without_repeating_work(store_url: str, clock: aj.VirtualClock) -> None:
     jobs.calls.clear()
     async with jobs.make_runtime(store_url, clock) as runtime:
-        assert await runtime.store.schema_version() == NEXT
+        assert await runtime.store.schema_version() == HEAD
         cases = await read_cases(runtime)
         await runtime.queues.resume("paused")
         await runtime.runs.send(cases["durable, waiting"].id, "approval", "grace")
@@ -114,7 +102,7 @@ async def test_runs_finish_after_an_upgrade_without_repeating_work(
         assert {name: run.result for name, run in (await read_cases(runtime)).items() if name in RESULTS} == RESULTS
         assert [batch.state for batch in await runtime.batches.list()] == [aj.types.BatchState.SUCCEEDED]
     assert sorted(jobs.calls) == sorted(REMAINING_CALLS)
-    assert [call for call in jobs.calls if call.startswith("entry")] == ["entry 1", "entry 2", "entry 3"]
+    assert [name for name in jobs.calls if name.startswith("entry")] == ["entry 1", "entry 2", "entry 3"]
 
 
 @pytest.mark.slow
