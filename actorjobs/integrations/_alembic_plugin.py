@@ -41,6 +41,9 @@ def _hide_tables(context: Any, _operations: object) -> PriorityDispatchResult:
     The whole prefix is hidden, because the database may have the tables of a later release.
     A table that the application declares is compared, unless it belongs to actorjobs, as the
     stub for a foreign key does.
+
+    Returns:
+        The signal to continue with the comparison.
     """
     from alembic.util import PriorityDispatchResult
 
