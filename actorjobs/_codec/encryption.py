@@ -33,6 +33,7 @@ Plaintext values never match it, because the codec writes no space after a colon
 MISSING_KEY_DELAY: Final = 60.0
 """Seconds by which a worker postpones a run if it lacks the run's encryption key."""
 
+_NO_KEY: Final = "none"
 _KEY_BYTES = 32
 _ID_BYTES = 4
 _HEADER_BYTES = 16
@@ -62,7 +63,9 @@ class Keys:
 
         Args:
             *keys: One or more keys, each 32 random bytes in base64. Create a key with
-                `Keys.generate()` or `actorjobs keys new`.
+                `Keys.generate()` or `actorjobs keys new`. Put `"none"` before the keys
+                to decrypt with them but write plaintext, while a deploy starts or stops
+                encryption.
 
         Raises:
             InvalidOption: No key was passed, a key is malformed, or the `cryptography`
@@ -74,9 +77,13 @@ class Keys:
             raise InvalidOption(
                 "Encryption requires the cryptography package. Install actorjobs[encryption]."
             ) from None
-        if not keys:
+        numbered = list(enumerate(keys, 1))
+        self._is_encrypting = keys[:1] != (_NO_KEY,)
+        if not self._is_encrypting:
+            del numbered[0]
+        if not numbered:
             raise InvalidOption("Expected at least one encryption key. Generate one with `actorjobs keys new`.")
-        secrets = [_decode_key(key, number) for number, key in enumerate(keys, 1)]
+        secrets = [_decode_key(key, number) for number, key in numbered]
         self._secrets = {sha256(b"actorjobs key id" + secret).digest()[:_ID_BYTES]: secret for secret in secrets}
         self._decryption_errors = (InvalidTag, ValueError)
         self._aes = lru_cache(maxsize=4096)(self._derive)

@@ -27,7 +27,7 @@ async def rotate(
     runtime: Runtime,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the values to rewrite.")] = False,
     decrypt: Annotated[
-        bool, typer.Option("--decrypt", help="Rewrite values as plaintext to disable encryption.")
+        bool, typer.Option("--decrypt", help="Rewrite values as plaintext, and stop requiring a key.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:

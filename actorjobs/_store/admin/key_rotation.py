@@ -86,8 +86,13 @@ class Rotator:
         self._result = Rotation()
 
     async def rotate(self) -> Rotation:
+        """Rewrite the values, and record whether the namespace is encrypted."""
+        if not self._dry_run and not self._decrypt:
+            await self._context.encryption.record()
         for name in COLUMNS:
             await self._rotate(metadata.tables[name])
+        if not self._dry_run and self._decrypt:
+            await self._context.encryption.clear()
         return self._result
 
     async def _rotate(self, table: Table) -> None:

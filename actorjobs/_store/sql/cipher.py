@@ -56,6 +56,12 @@ class Cipher:
     def __init__(self, keys: Keys | None = None, jobs: Mapping[str, Definition] | None = None) -> None:
         self.keys = keys
         self.jobs: Mapping[str, Definition] = {} if jobs is None else jobs
+        self.is_encrypting = keys is not None and keys._is_encrypting  # pyright: ignore[reportPrivateUsage]
+
+    def covers(self, job: str) -> bool:
+        """Return whether encryption applies to a job, as it does to any unregistered job."""
+        definition = self.jobs.get(job)
+        return definition is None or definition.encrypt
 
     def encrypt(self, job: str, owner: str, text: T, column: str = "") -> T | str:
         """Return the stored form of a value that belongs to a run of `job`.
@@ -64,9 +70,9 @@ class Cipher:
         """
         if self.keys is None or not isinstance(text, str) or not text or is_encrypted(text):
             return text
-        definition = self.jobs.get(job)
-        if definition is not None and not definition.encrypt:
+        if not self.is_encrypting or not self.covers(job):
             return text
+        definition = self.jobs.get(job)
         paths: Sequence[str] = ()
         if column == "error":
             paths = ("name",)
