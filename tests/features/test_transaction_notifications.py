@@ -221,7 +221,7 @@ async def test_no_further_privilege_is_needed(postgres_server: str, begin: Begin
     try:
         await admin.execute(f"""
             CREATE ROLE {role};
-            GRANT SELECT ON actorjobs_identity TO {role};
+            GRANT SELECT ON actorjobs_identity, actorjobs_encryption TO {role};
             GRANT INSERT, SELECT (id) ON actorjobs_runs TO {role}""")
         if not may_notify:
             await admin.execute("REVOKE EXECUTE ON FUNCTION pg_notify FROM PUBLIC")

@@ -293,6 +293,9 @@ async def test_corrupt_rows_in_other_tables_do_not_affect_runs(
             elif table.name == "actorjobs_aliases":
                 alias = insert(table).values(id=new_id(), run_id=(await mail.dispatch(1)).id)
                 await shop.transact(partial(Connection.execute, statement=alias))
+            elif table.name == "actorjobs_encryption":
+                record = insert(table).values(namespace="other", id=new_id())
+                await shop.transact(partial(Connection.execute, statement=record))
             if table.name != "actorjobs_runs":
                 await _check_table(shop, table, select_columns(table))
 

@@ -56,7 +56,11 @@ class Cipher:
     def __init__(self, keys: Keys | None = None, jobs: Mapping[str, Definition] | None = None) -> None:
         self.keys = keys
         self.jobs: Mapping[str, Definition] = {} if jobs is None else jobs
-        self.is_encrypting = keys is not None and keys._is_encrypting  # pyright: ignore[reportPrivateUsage]
+
+    @property
+    def is_encrypting(self) -> bool:
+        """Whether this process has a key with which it encrypts."""
+        return self.keys is not None and self.keys._is_encrypting  # pyright: ignore[reportPrivateUsage]
 
     def covers(self, job: str) -> bool:
         """Return whether encryption applies to a job, as it does to any unregistered job."""

@@ -41,3 +41,12 @@ def test_keys_are_generated_and_rotated(shell: Shell, cli: Cli, monkeypatch: pyt
     assert cli("keys", "rotate")[:2] == (0, "Re-encrypted 1 value.\n")
     file.write_text(new, encoding="utf-8")
     assert "ada@example.com" in cli("runs", "show", run_id)[1]
+
+    monkeypatch.delenv("ACTORJOBS_ENCRYPTION_KEYS_FILE")
+    dispatch = ("dispatch", "shop:mail", '{"order": 1043, "email": "grace@example.com"}')
+    assert "is encrypted" in cli(*dispatch)[2]
+    assert cli("runs", "cancel", run_id)[0] == 0
+    with monkeypatch.context() as patch:
+        patch.setenv("ACTORJOBS_ENCRYPTION_KEYS", f"none,{new}")
+        assert cli("keys", "rotate", "--decrypt")[:2] == (0, "Decrypted 1 value.\n")
+    assert cli(*dispatch)[0] == 0

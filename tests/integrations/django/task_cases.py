@@ -22,7 +22,7 @@ from actorjobs.integrations.django import job_options
 from actorjobs.integrations.django._tasks.api import TaskResult, TaskResultDoesNotExist, TaskResultStatus, task_finished
 from actorjobs.integrations.django._tasks.jobs import ANY_TASK, task_to_job
 from actorjobs.integrations.django.backend import build_scheduled_envelope
-from actorjobs.integrations.django.runtime import runtime
+from actorjobs.integrations.django.runtime import DjangoRuntime, runtime
 from tests.integrations.django.errands import search, startup
 from tests.integrations.django.errands.api import task
 from tests.integrations.django.errands.tasks import (
@@ -289,6 +289,15 @@ class Tasks(TransactionTestCase):
             [(payload,)] = cursor.fetchall()
         assert '"kwargs":{"customer_id":1042}' in payload
         assert ("errands" in payload) != ("ACTORJOBS_ENCRYPTION_KEYS" in os.environ)
+
+    def test_dispatch_without_a_key_is_refused_in_an_encrypted_namespace(self) -> None:
+        options = {"database": "default", "namespace": "locked", "jobs": [double]}
+        with patch.dict(os.environ):
+            os.environ.pop("ACTORJOBS_ENCRYPTION_KEYS", None)
+            with DjangoRuntime(**options, encryption=aj.Keys(aj.Keys.generate())).override():
+                double.dispatch_sync(1)
+            with DjangoRuntime(**options).override(), pytest.raises(aj.errors.EncryptionKeyMissing):
+                double.dispatch_sync(2)
 
     def test_unsupported_options_are_rejected_at_import(self) -> None:
         for options, advice in (

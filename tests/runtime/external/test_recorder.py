@@ -151,6 +151,21 @@ async def test_duplicates_are_compared_as_they_were_sent(broker: Broker, any_url
         assert "different payload" in await broker.take_reason()
 
 
+async def test_worker_without_a_key_leaves_messages_in_rabbitmq(
+    broker: Broker, caplog: pytest.LogCaptureFixture
+) -> None:
+    keys = aj.Keys(aj.Keys.generate())
+    async with broker.runtime(encryption=keys):
+        pass
+    async with broker.runtime() as worker:
+        await broker.publish(ECHO, {"text": "a"})
+        await until(lambda: "would store the data of job" in caplog.text)
+        assert not len(await worker.runs.list())
+    async with broker.runtime(encryption=keys) as worker:
+        [run] = await wait_until_finished(worker, 1)
+    assert (run.result, await broker.depth(broker.rejected)) == ("a", 0)
+
+
 @pytest.mark.parametrize("key", [None, "shared"])
 async def test_message_can_duplicate_a_direct_dispatch(broker: Broker, key: str | None) -> None:
     async with broker.runtime(store) as worker:

@@ -18,7 +18,7 @@ async def plain() -> None: ...
 async def unique(n: int) -> None: ...
 
 
-async def test_client_opens_in_twelve_round_trips(any_url: str) -> None:
+async def test_client_opens_in_fourteen_round_trips(any_url: str) -> None:
     url = make_url(any_url)
     requests: list[bytes] = []
     is_answered = True
@@ -42,4 +42,4 @@ async def test_client_opens_in_twelve_round_trips(any_url: str) -> None:
         async with aj.Runtime(store=proxied.render_as_string(hide_password=False), jobs=[plain, unique]).client():
             round_trips = len(requests)
     print(f"{round_trips} round trips")
-    assert 0 < round_trips <= 12, requests
+    assert 0 < round_trips <= 14, requests
