@@ -63,7 +63,12 @@ def downgrade(op: Operations) -> None:
 
 def _define_new_tables(types: "_Types") -> dict[str, list[sa.Column[Any]]]:
     """Return the columns of each new table, by the table's name."""
-    return {}
+    return {
+        "actorjobs_encryption": [
+            sa.Column("namespace", types.string(64), primary_key=True),
+            sa.Column("id", types.string(36), primary_key=True),
+        ],
+    }
 
 
 def _define_new_columns(types: "_Types") -> dict[str, list[sa.Column[Any]]]:
