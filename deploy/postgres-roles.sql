@@ -66,4 +66,7 @@ BEGIN
     REVOKE UPDATE, DELETE, TRUNCATE ON public.actorjobs_audit_log FROM jobs_worker, jobs_client, jobs_reader;
     GRANT INSERT, UPDATE, DELETE ON public.actorjobs_schedules TO jobs_client;
   END IF;
+  IF to_regclass('public.actorjobs_encryption') IS NOT NULL THEN
+    GRANT INSERT ON public.actorjobs_encryption TO jobs_client;
+  END IF;
 END $$;

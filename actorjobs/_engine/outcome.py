@@ -19,6 +19,7 @@ from actorjobs.errors import (
     AttemptCanceled,
     Cancel,
     ContinueAsNew,
+    EncryptionKeyMissing,
     Fail,
     FlowControl,
     LeaseLost,
@@ -139,7 +140,8 @@ def classify_with_traceback(error: BaseException, reason: CancelReason | None, b
             return _classify_canceled(reason, error, budget)
         case RestartActor() if budget.may_restart_actor:
             return AttemptResult(outcome=Outcome.INTERRUPTED, error=truncate_error(error))
-        case WorkerIncompatible() if budget.retry.attempts > 1:  # Otherwise, the handler may be unsafe to repeat.
+        # With a single attempt, the handler may be unsafe to repeat.
+        case WorkerIncompatible() | EncryptionKeyMissing() if budget.retry.attempts > 1:
             return postponed(error)
         case RetryLater():
             return budget.retry_in(error.delay, error)
@@ -175,7 +177,7 @@ def _classify_canceled(reason: CancelReason, error: BaseException, budget: Retry
 
 def is_flow_control(error: BaseException) -> bool:
     """Return whether `error` controls its run, directly or alone in an exception group."""
-    return isinstance(sole_error(error), FlowControl | RestartActor | WorkerIncompatible)
+    return isinstance(sole_error(error), FlowControl | RestartActor | WorkerIncompatible | EncryptionKeyMissing)
 
 
 def _unwrap_flow_control(error: BaseException) -> BaseException:

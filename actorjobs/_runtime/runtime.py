@@ -854,13 +854,14 @@ class Runtime(DispatchMixin, Dispatcher):
 
         Args:
             dry_run: Whether to only report what would change.
-            decrypt: Whether to store the values as plaintext instead.
+            decrypt: Whether to store the values as plaintext instead, and let processes
+                without a key write to the namespace again.
 
         Returns:
             A summary of the rotation.
 
         Raises:
-            InvalidOption: No encryption keys are configured.
+            InvalidOption: No encryption keys are configured, or none of them encrypts.
             PolicyDenied: The policy does not allow reading all runs.
             StoreUnavailable: The database is unavailable.
         """

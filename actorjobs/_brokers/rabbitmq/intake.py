@@ -40,6 +40,7 @@ from actorjobs._tasks import ErrorLog, start_task
 from actorjobs.errors import (
     ActorJobsError,
     BrokerUnavailable,
+    EncryptionKeyMissing,
     InvalidOption,
     NoRuntime,
     StoreUnavailable,
@@ -61,8 +62,8 @@ Disposition = Literal["recorded", "rejected", "uncopyable"]
 class Intake:
     """The handler of the job messages on a worker's queues.
 
-    While the database is unavailable, it keeps trying, and the message stays
-    unacknowledged.
+    While the database is unavailable or the encryption key is missing, it keeps trying,
+    and the message stays unacknowledged.
     """
 
     def __init__(self, *, declarer: Declarer, session: Session, clock: Clock) -> None:
@@ -114,7 +115,7 @@ class Intake:
             try:
                 with suppress_instrumentation(suppress=False):  # This calls the application's middleware.
                     await self.record(queue, job)
-            except (StoreUnavailable, NoRuntime, WorkerIncompatible) as error:
+            except (StoreUnavailable, NoRuntime, WorkerIncompatible, EncryptionKeyMissing) as error:
                 await self._back_off(str(error))
             else:
                 return

@@ -69,12 +69,16 @@ class JobRecorder:
         Raises:
             StoreUnavailable: The database is unavailable, so the call should be retried.
             WorkerIncompatible: The message needs another release, and should be retried.
+            EncryptionKeyMissing: The message needs a key, and should be retried.
             NoRuntime: The runtime is closing.
         """
         token = external_publisher.set(ExternalPublisher(message.user))
         try:
             with within_trace_of(message.text_headers):
                 envelope = await self._build_envelope(queue, message)
+                # Middleware could turn a refusal into another error, which would reject the message.
+                await self._store.encryption.refresh([envelope.job])
+                self._store.encryption.check(envelope.job)
                 with tenant(envelope.tenant):
                     await self._dispatch_with_retries(envelope, message)
         finally:

@@ -96,6 +96,7 @@ class Attempts:
         either all of the requests or none of them.
         """
         context = self._context
+        await context.encryption.refresh(context.jobs.definitions)  # The executor checks each claim.
         try:
             if self._claimer.handles(requests[0]):
                 results = await asyncio.gather(*(self._claimer.claim_due(request, owner) for request in requests))

@@ -679,12 +679,14 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
         return inputs
     owners = {"payload": "dependent_id", "result": "depends_on_id"}
     for link in _Link.read_all(context.fetch_all(connection, _LINKS, {"ids": run_ids}, owners=owners)):
+        receivers = [] if link.input_fields is None else [link.job]
+        context.encryption.refresh_in(connection, receivers)
         if link.is_input_lost:
             inputs.rejected[link.dependent_id] = Cause(
                 f"the required result of run {link.depends_on_id} could not be stored. "
                 "Fix the error recorded on that run, then dispatch the chain again"
             )
-        elif link.lacks_key:
+        elif link.lacks_key or context.encryption.refuses(*receivers):
             inputs.undecryptable.add(link.dependent_id)
         elif link.input_fields is not None:
             _merge_payload(context, link, link.input_fields, inputs)
