@@ -71,6 +71,7 @@ def encode_result_message(result: AttemptResult) -> Message:
         "permanent": result.permanent,
         "error": None if result.error is None else codec.encode_error(result.error),
         "value": result.value,
+        "details": result.details,
         "counts": result.counts,
         "is_exhausted": result.is_exhausted,
         "is_transient": result.is_transient,
@@ -90,10 +91,11 @@ def decode_result_message(message: Message) -> AttemptResult:
         delay = float(message["delay"])
         error = message["error"]
         value = message["value"]
+        details = message["details"]
         permanent = message["permanent"] is True
         if outcome in (Outcome.RUNNING, Outcome.LOST):
             raise ValueError
-        if not 0 <= delay < math.inf or not (value is None or isinstance(value, str)):
+        if not 0 <= delay < math.inf or not isinstance(value, str | None) or not isinstance(details, str | None):
             raise ValueError
         return AttemptResult(
             outcome=outcome,
@@ -101,6 +103,7 @@ def decode_result_message(message: Message) -> AttemptResult:
             permanent=permanent,
             error=None if error is None else codec.decode_error(error),
             value=value if outcome is Outcome.SUCCEEDED else None,
+            details=details,
             counts=message["counts"] is True,
             is_exhausted=message["is_exhausted"] is True,
             is_transient=message["is_transient"] is True,

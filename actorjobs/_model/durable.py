@@ -121,6 +121,8 @@ class Entry(NamedTuple):
     role: str | None = None
     is_shielded: bool | None = None
     """`True` if a failed try was of a shielded step, which a cancellation would repeat instead of interrupting."""
+    result_details: str | None = None
+    """The unset fields and time zones of `result`."""
 
     @property
     def is_compensation(self) -> bool:
@@ -412,7 +414,14 @@ def step_digest(idempotency_key: str, step: str) -> str:
 
 
 def with_outcome(
-    entry: Entry, *, run_id: str, state: str, reason: str | None, result: str | None, cause: str | None
+    entry: Entry,
+    *,
+    run_id: str,
+    state: str,
+    reason: str | None,
+    result: str | None,
+    details: str | None,
+    cause: str | None,
 ) -> Entry:
     """Complete a wait with the outcome of a finished run, whose `result` is encoded."""
     entry = entry._replace(other_run=run_id if is_run_id(run_id) else NIL_ID)
@@ -423,5 +432,5 @@ def with_outcome(
         message = f"Run {run_id} succeeded, but its result could not be stored. See its error."
         error = {"name": "ResultInvalid", "message": message}
     else:
-        return entry._replace(state=StepState.DONE.value, result=result or "null")
+        return entry._replace(state=StepState.DONE.value, result=result or "null", result_details=details)
     return entry._replace(state=StepState.FAILED.value, error=orjson.dumps(error | {"state": state}).decode())

@@ -11,7 +11,7 @@ import pytest
 from pydantic import BaseModel, ConfigDict, Field, RootModel, create_model
 from typing_extensions import TypedDict
 
-from actorjobs._codec.fields_set import restore_unset
+from actorjobs._codec.details import apply_record
 from actorjobs._jobs.payloads import ModelPayload
 
 
@@ -60,7 +60,7 @@ def send(model: type[BaseModel], value: object) -> Any:
     assert schema.encode_many([value])[0][1] == encoded.unset_fields
     received = schema.codec.decode(encoded.text)
     if encoded.unset_fields is not None:
-        restore_unset(received, encoded.unset_fields)
+        apply_record(received, encoded.unset_fields)
     return received
 
 

@@ -238,7 +238,7 @@ def test_one_walk_records_and_restores_the_same_fields_as_paths(node: Node) -> N
     received = Node.model_validate_json(text)
     assert record_unset(received, written, text, raw=node) == bitmap
     assert record_unset(received, written, text, edited=bitmap) == bitmap
-    restore_unset(received, bitmap)
+    restore_unset(received, bitmap, written)
     assert list_unset(received) == list_unset(node)
 
 

@@ -108,7 +108,7 @@ async def test_invalid_value_is_rejected_at_every_stage(make_runtime: MakeRuntim
 
 
 def test_depth_limit_of_a_result_is_exact() -> None:
-    assert echo._definition.encode_result(nested(MAX_DEPTH))
+    assert echo._definition.encode_result(nested(MAX_DEPTH)).value
     with pytest.raises(aj.errors.ResultInvalid, match="nested more than"):
         echo._definition.encode_result(nested(MAX_DEPTH + 1))
 

@@ -42,7 +42,7 @@ def entry_at(seq: int, branch: str = "") -> Entry:
 
 
 def complete_wait(state: str, **fields: Any) -> Entry:
-    defaults: dict[str, Any] = {"run_id": RUN_ID, "reason": None, "result": None, "cause": None}
+    defaults: dict[str, Any] = {"run_id": RUN_ID, "reason": None, "result": None, "details": None, "cause": None}
     return with_outcome(WAIT, state=state, **defaults | fields)
 
 

@@ -125,6 +125,7 @@ class _JournalStatus(RunId):
 @dataclass(frozen=True)
 class _AwaitedResult(RunStatus):
     result: str | None
+    result_details: str | None
 
 
 @dataclass(frozen=True)
@@ -237,6 +238,7 @@ class JournalStore(TransactionalRepository):
             if cipher.keys is not None:
                 entry = entry._replace(
                     result=cipher.decrypt(run_id, entry.result),
+                    result_details=cipher.decrypt(run_id, entry.result_details),
                     error=cipher.decrypt(run_id, entry.error),
                     checkpoint=cipher.decrypt(run_id, entry.checkpoint),
                 )
@@ -248,16 +250,17 @@ class JournalStore(TransactionalRepository):
             for journal in entries.values():
                 for index, entry in enumerate(journal):
                     if entry.other_run in results:
-                        journal[index] = entry._replace(result=results[entry.other_run])
+                        result, details = results[entry.other_run]
+                        journal[index] = entry._replace(result=result, result_details=details)
         return entries
 
-    def _fetch_results(self, connection: Connection, run_ids: Collection[str]) -> dict[str, str]:
-        """Return the decrypted results of the runs that have succeeded, by run ID."""
-        results: dict[str, str] = {}
+    def _fetch_results(self, connection: Connection, run_ids: Collection[str]) -> dict[str, tuple[str, str | None]]:
+        """Return the decrypted results of the runs that have succeeded, with their details, by run ID."""
+        results: dict[str, tuple[str, str | None]] = {}
         for page in batched(sorted(run_ids), MAX_LIST_SIZE):
             for run in read_fresh(connection, _RESULTS, _AwaitedResult.read, page, lambda run: run.has_succeeded):
                 result = self._context.cipher.decrypt(run.id, run.result)
-                results[run.id] = result or "null"
+                results[run.id] = result or "null", self._context.cipher.decrypt(run.id, run.result_details)
         return results
 
     async def save(self, items: Sequence[tuple[Fence, Entry]]) -> Sequence[bool | RowLocked]:
@@ -309,7 +312,8 @@ class JournalStore(TransactionalRepository):
     def _entry_to_row(self, fence: Fence, entry: Entry, **extra: object) -> dict[str, Any]:
         row = dict(zip(Entry._fields, entry, strict=True), run_id=fence.run_id, attempt=fence.attempt, **extra)
         if entry.other_run is not None:
-            row["result"] = None  # The awaited run stores its own result, with its own encryption.
+            # The awaited run stores its own result, with its own encryption.
+            row |= {"result": None, "result_details": None}
         cipher = self._context.cipher
         return row if cipher.keys is None else cipher.encrypt_row(fence.job, fence.run_id, row)
 
@@ -590,9 +594,9 @@ class SuspensionHook:
                 continue  # The settlement was stale.
             suspension = settlement.suspension
             if suspension.payload is not None:
-                payload = self._context.cipher.encrypt(settlement.claim.job, run.id, suspension.payload, "payload")
-                content = {"payload": payload, "unset_fields": suspension.unset_fields, "version": suspension.version}
-                continued.append((run, content))
+                content = {"payload": suspension.payload, "unset_fields": suspension.unset_fields}
+                stored = self._context.cipher.encrypt_row(settlement.claim.job, run.id, content)
+                continued.append((run, {**stored, "version": suspension.version}))
             is_canceled = run.is_cancel_requested and not suspension.knows_cancel
             awaited = {(run.id, name) for name in suspension.awaits}
             if is_canceled or awaited & with_message:

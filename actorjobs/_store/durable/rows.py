@@ -32,6 +32,7 @@ class StepRow(TypedRow):
     at: datetime
     role: str | None
     is_shielded: bool | None
+    result_details: str | None
 
     @property
     def is_compensation(self) -> bool:
@@ -73,3 +74,4 @@ class MessageRow(TypedRow):
     expires_at: datetime | None
     received_by: str | None
     reason: str | None
+    value_details: str | None

@@ -205,6 +205,7 @@ class RunRow(LockedRun, KeyedRun):
     span_id: str | None
     trace_id: str | None
     result: str | None
+    result_details: str | None
     started_attempt: int
     forgiven_losses: int
     order_at: datetime | None

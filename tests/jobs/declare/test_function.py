@@ -246,7 +246,7 @@ def returning(annotation: Any) -> Definition:
 )
 def test_a_result_is_stored_and_read_back_typed(annotation: Any, value: Any, text: str | None, expected: Any) -> None:
     definition = returning(annotation)
-    assert definition.encode_result(value) == text
+    assert definition.encode_result(value).value == text
     stored = None if text is None else __import__("json").loads(text)
     restored = definition.decode_result(stored)
     assert restored == expected
@@ -292,7 +292,7 @@ def test_a_result_without_annotation_may_be_any_json() -> None:
     def handler():  # type: ignore[no-untyped-def]
         return None
 
-    assert cast("Definition", handler._definition).encode_result({"a": 1}) == '{"a":1}'
+    assert cast("Definition", handler._definition).encode_result({"a": 1}).value == '{"a":1}'
 
 
 # --- annotations -----------------------------------------------------------------------------------------------------

@@ -1,0 +1,139 @@
+"""Read and restore the `ZoneInfo` of all the datetimes in a value."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, MutableMapping
+from contextlib import suppress
+from dataclasses import is_dataclass
+from datetime import datetime
+from typing import Any, Final, TypeAlias
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from pydantic import BaseModel, RootModel
+
+from actorjobs._codec.fields_set import pair_items
+from actorjobs._codec.invalid_values import SCALARS
+from actorjobs._model.zone_names import AS_KEY, Path, ZonesByPath
+
+logger = logging.getLogger("actorjobs.runtime")
+
+_WITHOUT_ZONE: Final = SCALARS - {datetime}
+
+_Convert: TypeAlias = Callable[[datetime, Path], datetime]
+
+
+def find_zones(value: object, written: object) -> dict[Path, str]:
+    """Return the names of the zones in a value, by their paths in its JSON form."""
+    zones: dict[Path, str] = {}
+
+    def record(moment: datetime, path: Path) -> datetime:
+        if isinstance(moment.tzinfo, ZoneInfo) and moment.tzinfo.key:  # A zone from a file may have no name.
+            zones[path] = moment.tzinfo.key
+        return moment
+
+    _convert_datetimes(value, written, (), record)
+    return zones
+
+
+def restore_zones(value: Any, written: object, zones: ZonesByPath) -> Any:
+    """Return a value that has just been decoded from `written`, with its zones. It may be changed in place."""
+    if not zones:
+        return value
+    loaded = {name: _load_zone(name) for name in set(zones.values())}
+
+    def restore(moment: datetime, path: Path) -> datetime:
+        zone = loaded[zones[path]] if path in zones else None
+        if zone is None or moment.tzinfo is None or isinstance(moment.tzinfo, ZoneInfo):
+            return moment  # A validator may have removed or chosen the zone.
+        return _move_to_zone(moment, zone)
+
+    return _convert_datetimes(value, written, (), restore)
+
+
+def _load_zone(name: str) -> ZoneInfo | None:
+    try:
+        return ZoneInfo(name)
+    except (ZoneInfoNotFoundError, OSError, ValueError):
+        # The name is omitted, because it is part of a value that may be encrypted.
+        logger.warning(
+            "A datetime keeps a fixed UTC offset, because this machine does not have its time zone. "
+            "Install or upgrade the tzdata package."
+        )
+        return None
+
+
+def _move_to_zone(moment: datetime, zone: ZoneInfo) -> datetime:
+    """Return the same instant in a zone."""
+    # Unlike `astimezone`, this keeps a wall time that a clock change skips.
+    for fold in (0, 1):
+        moved = moment.replace(tzinfo=zone, fold=fold)
+        if moved.utcoffset() == moment.utcoffset():
+            return moved
+    with suppress(OverflowError):
+        return moment.astimezone(zone)  # The sender had other rules for the zone, or its serializer wrote UTC.
+    return moment
+
+
+def _convert_datetimes(value: Any, written: Any, path: Path, convert: _Convert) -> Any:
+    """Return a value with its datetimes converted. Only the containers of changed datetimes are touched."""
+    kind: Any = value.__class__
+    if kind in _WITHOUT_ZONE:
+        return value
+    # Searching the MRO is much faster than `issubclass`, because models have `ABCMeta` as their metaclass.
+    bases = kind.__mro__
+    if datetime in bases:
+        return convert(value, path)
+    if RootModel in bases:
+        if (root := _convert_datetimes(value.root, written, path, convert)) is not value.root:
+            value.__dict__["root"] = root
+    elif written.__class__ is list:
+        return _convert_items(value, written, path, convert)
+    elif written.__class__ is dict:
+        if BaseModel in bases:
+            _convert_members(value.__dict__, written, path, convert)
+            if value.__pydantic_extra__:
+                _convert_members(value.__pydantic_extra__, written, path, convert)
+        elif is_dataclass(kind):
+            _convert_attributes(value, written, path, convert)
+        elif issubclass(kind, MutableMapping):
+            _convert_members(value, written, path, convert)
+    return value
+
+
+def _convert_attributes(record: object, written: dict[str, Any], path: Path, convert: _Convert) -> None:
+    for name, node in written.items():
+        old = getattr(record, name, None)
+        if (new := _convert_datetimes(old, node, (*path, name), convert)) is not old:
+            object.__setattr__(record, name, new)  # The dataclass may be frozen.
+
+
+def _convert_members(members: MutableMapping[Any, Any], written: dict[str, Any], path: Path, convert: _Convert) -> None:
+    has_other_keys = len(members) == len(written) and any(key.__class__ is not str for key in members)
+    names = written if has_other_keys else members  # JSON keys are strings.
+    converted: list[tuple[Any, Any]] = []
+    has_changed = False
+    for name, (key, item) in zip(names, members.items(), strict=True):
+        new_key = convert(key, (*path, name, AS_KEY)) if isinstance(key, datetime) else key
+        new_item = _convert_datetimes(item, written[name], (*path, name), convert) if name in written else item
+        converted.append((new_key, new_item))
+        has_changed |= new_key is not key or new_item is not item
+    if has_changed:
+        members.clear()  # An assignment would keep the old key, which is equal to the new key.
+        for key, item in converted:
+            members[key] = item
+
+
+def _convert_items(collection: Any, written: list[Any], path: Path, convert: _Convert) -> Any:
+    changes: dict[int, Any] = {}
+    for index, item in pair_items(collection, written):
+        if (new := _convert_datetimes(item, written[index], (*path, index), convert)) is not item:
+            changes[id(item)] = new
+    if not changes:
+        return collection
+    items = [changes.get(id(item), item) for item in collection]
+    kind: Any = collection.__class__
+    if issubclass(kind, deque):
+        return kind(items, collection.maxlen)
+    return getattr(kind, "_make", kind)(items)  # A named tuple takes its items as separate arguments.
