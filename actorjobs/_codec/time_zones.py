@@ -1,4 +1,4 @@
-"""Read and restore the `ZoneInfo` of all the datetimes in a value."""
+"""Read and restore the `ZoneInfo` of all the datetimes and times in a value."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, MutableMapping
 from contextlib import suppress
 from dataclasses import is_dataclass
-from datetime import datetime
+from datetime import datetime, time
 from typing import Any, Final, TypeAlias
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -19,16 +19,16 @@ from actorjobs._model.zone_names import AS_KEY, Path, ZonesByPath
 
 logger = logging.getLogger("actorjobs.runtime")
 
-_WITHOUT_ZONE: Final = SCALARS - {datetime}
+_WITHOUT_ZONE: Final = SCALARS - {datetime, time}
 
-_Convert: TypeAlias = Callable[[datetime, Path], datetime]
+_Convert: TypeAlias = Callable[[datetime | time, Path], datetime | time]
 
 
 def find_zones(value: object, written: object) -> dict[Path, str]:
     """Return the names of the zones in a value, by their paths in its JSON form."""
     zones: dict[Path, str] = {}
 
-    def record(moment: datetime, path: Path) -> datetime:
+    def record(moment: datetime | time, path: Path) -> datetime | time:
         if isinstance(moment.tzinfo, ZoneInfo) and moment.tzinfo.key:  # A zone from a file may have no name.
             zones[path] = moment.tzinfo.key
         return moment
@@ -43,11 +43,13 @@ def restore_zones(value: Any, written: object, zones: ZonesByPath) -> Any:
         return value
     loaded = {name: _load_zone(name) for name in set(zones.values())}
 
-    def restore(moment: datetime, path: Path) -> datetime:
+    def restore(moment: datetime | time, path: Path) -> datetime | time:
         zone = loaded[zones[path]] if path in zones else None
-        if zone is None or moment.tzinfo is None or isinstance(moment.tzinfo, ZoneInfo):
-            return moment  # A validator may have removed or chosen the zone.
-        return _move_to_zone(moment, zone)
+        if zone is None or isinstance(moment.tzinfo, ZoneInfo):  # A validator may have chosen a zone.
+            return moment
+        if isinstance(moment, time):
+            return moment.replace(tzinfo=zone)  # It has no date, and so it was written without an offset.
+        return moment if moment.tzinfo is None else _move_to_zone(moment, zone)
 
     return _convert_datetimes(value, written, (), restore)
 
@@ -83,7 +85,7 @@ def _convert_datetimes(value: Any, written: Any, path: Path, convert: _Convert) 
         return value
     # Searching the MRO is much faster than `issubclass`, because models have `ABCMeta` as their metaclass.
     bases = kind.__mro__
-    if datetime in bases:
+    if datetime in bases or time in bases:
         return convert(value, path)
     if RootModel in bases:
         if (root := _convert_datetimes(value.root, written, path, convert)) is not value.root:
@@ -115,7 +117,7 @@ def _convert_members(members: MutableMapping[Any, Any], written: dict[str, Any],
     converted: list[tuple[Any, Any]] = []
     has_changed = False
     for name, (key, item) in zip(names, members.items(), strict=True):
-        new_key = convert(key, (*path, name, AS_KEY)) if isinstance(key, datetime) else key
+        new_key = convert(key, (*path, name, AS_KEY)) if isinstance(key, datetime | time) else key
         new_item = _convert_datetimes(item, written[name], (*path, name), convert) if name in written else item
         converted.append((new_key, new_item))
         has_changed |= new_key is not key or new_item is not item

@@ -6,7 +6,7 @@ import zlib
 from base64 import b64decode, b64encode
 from collections import deque
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, time
 from typing import Annotated, Any, NamedTuple
 from zoneinfo import ZoneInfo
 
@@ -76,6 +76,7 @@ def build_record(zone: str = "Europe/Berlin") -> UnsetFields:
         (dict[int, datetime], {2: AT, 1: LATER}),
         (dict[datetime, Event], {LATER: Event(at=AT), AT: Event(at=LATER)}),
         (RootModel[list[datetime]], RootModel[list[datetime]]([AT])),
+        (time, time(9, tzinfo=BERLIN)),
         (Slot, Slot(AT)),
         (Span, Span(AT, LATER)),
     ],
