@@ -86,7 +86,7 @@ class Attempt(MemoryJournal):
         return self.journal.conclude(result)
 
     def deliver(self, name: str, text: str) -> None:
-        self._inbox[name].append(text)
+        self._inbox[name].append((text, None))
 
     async def effect(self, name: str) -> str:
         self.effects.append(name)
