@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from actorjobs._admin.context import AdminContext
 from actorjobs._codec import TypeCodec, clip, decode
+from actorjobs._codec.details import encode_with_details
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import current_effect_scope, require_step
 from actorjobs._jobs.durable.values import encode_names, message_codec
@@ -113,7 +114,7 @@ class MessageSender:
                 f"Job {definition.name} does not declare the message {name!r}. Expected one of: {', '.join(declared)}."
             )
         codec = declared.get(name) or message_codec(outgoing.value.__class__)
-        text = codec.encode(codec.conform(outgoing.value) if declared else outgoing.value)[1]
+        text, details = encode_with_details(codec, codec.conform(outgoing.value) if declared else outgoing.value)
         if key is None and (scope := current_effect_scope()) is not None:
             key = scope.effect_key("Sending a message", (recipient, name, decode(text)))[0]
             key = str(EffectKey.parse(key).without_checkpoint())  # Only dispatches need the checkpoint.
@@ -122,6 +123,7 @@ class MessageSender:
             recipient=recipient if run is None else run.id,
             name=name,
             value=text,
+            value_details=details,
             hidden_fields=encode_names(codec.hidden_fields),
             key=key,
             sender=_sender(),

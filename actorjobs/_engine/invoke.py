@@ -139,7 +139,7 @@ def build_result(definition: Definition, value: Any, members: int = 0) -> CallRe
                 results.append(build_result(definition, item))
         return AttemptResult(outcome=Outcome.SUCCEEDED, members=results)
     try:
-        return AttemptResult(outcome=Outcome.SUCCEEDED, value=definition.encode_result(value))
+        return definition.encode_result(value)
     except ResultInvalid as error:
         if inspect.isawaitable(value) or inspect.isgenerator(value) or inspect.isasyncgen(value):
             kind = type(value).__name__

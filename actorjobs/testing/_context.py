@@ -13,6 +13,7 @@ from typing import Any, TypedDict, TypeVar, overload
 from typing_extensions import Unpack
 
 from actorjobs import _codec as codec
+from actorjobs._codec.details import encode_with_details
 from actorjobs._jobs.actor import Actor
 from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.request import DispatchRequest, RunHandle
@@ -184,8 +185,9 @@ class FakeContext(DurableContext[C]):
         handle = await request.send(self._recorder)
         if not handle.existing:
             for result in islice(self._results.get(request.envelope.job, iter(())), 1):
-                value = result_codec(result.__class__).with_limit(codec.MAX_SIZE).encode(result)[0]
-                self._recorder._runs[handle.id].enter(RunState.SUCCEEDED, "succeeded", result=value)
+                text, details = encode_with_details(result_codec(result.__class__).with_limit(codec.MAX_SIZE), result)
+                run = self._recorder._runs[handle.id]
+                run.enter(RunState.SUCCEEDED, "succeeded", result=codec.decode(text), result_details=details)
         return handle
 
 

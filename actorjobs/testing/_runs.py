@@ -19,7 +19,7 @@ from actorjobs._codec import decode, encode
 from actorjobs._jobs.dispatch.chain import find_foreign_links
 from actorjobs._jobs.dispatch.request import run_failed_error
 from actorjobs._jobs.options.unique import Unique
-from actorjobs._jobs.versions.links import merge_result
+from actorjobs._jobs.versions.links import merge_input
 from actorjobs._model.durable import check_run_id
 from actorjobs._model.lifecycle import CANCELABLE, REOPENABLE, TERMINAL, is_result_rejected
 from actorjobs._model.run import (
@@ -35,7 +35,6 @@ from actorjobs._model.run import (
     progress_report,
 )
 from actorjobs._model.streams import StreamEntry, parse_after, without_retracted
-from actorjobs._model.unset_fields import carry_unset
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps, envelope_to_row
 from actorjobs.errors import (
     DuplicateRun,
@@ -131,12 +130,12 @@ class MemoryRun:
         self.attempts.append(attempt)
 
     def unblock(self, dependencies: Sequence[Run]) -> None:
-        own_payload = encode(self.run.payload)
-        payload = own_payload
+        payload = encode(self.run.payload)
+        unset = self.run.unset_fields
         for after, run in zip(self.envelope.after, dependencies, strict=True):
             if after.input_fields is not None:
-                payload = merge_result(payload, after.input_fields, encode(run.result))
-        self.update(payload=decode(payload), unset_fields=carry_unset(self.run.unset_fields, own_payload, payload))
+                payload, unset = merge_input(payload, unset, after.input_fields, encode(run.result), run.result_details)
+        self.update(payload=decode(payload), unset_fields=unset)
         self.update(state=RunState.QUEUED, available_at=datetime.now(UTC))
         if len(self.history) == 1:  # A store records the acceptance only along with the next event.
             self.history[0] = replace(self.history[0], state=RunState.QUEUED)

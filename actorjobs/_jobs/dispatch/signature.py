@@ -10,13 +10,15 @@ from weakref import ref
 import orjson
 
 from actorjobs._codec import LIMITS, TypeCodec
+from actorjobs._codec.details import encode_with_details
 from actorjobs._jobs.options.spec import (
     DEFAULT_PRIORITY,
     DEFAULT_QUEUE,
     envelope_fields,
 )
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
-from actorjobs._model.run import Envelope
+from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._model.run import Envelope, Outcome
 from actorjobs._support.validation import set_fields
 from actorjobs.errors import InvalidOption, ResultInvalid
 
@@ -97,21 +99,25 @@ class JobSignature:
         result = self.result.with_limit(self.max_size)
         set_fields(self, template=template, result=result, returns_none=_accepts_none(result))
 
-    def encode_result(self, value: object) -> str | None:
+    def encode_result(self, value: object) -> AttemptResult:
         """Validate a result and serialize it.
 
         Args:
             value: The handler's return value.
 
         Returns:
-            The JSON text, or `None` if the result is `None`.
+            A success, whose value is JSON text, or `None` if the result is `None`.
 
         Raises:
             ResultInvalid: The value does not match the result type or is too large.
         """
         if value is None and self.returns_none:
-            return None
-        return self.result.encode_text(self.result.conform(value))
+            return AttemptResult(outcome=Outcome.SUCCEEDED)
+        value = self.result.conform(value)
+        if text := self.result.encode_plain(value):
+            return AttemptResult(outcome=Outcome.SUCCEEDED, value=text)
+        text, details = encode_with_details(self.result, value)
+        return AttemptResult(outcome=Outcome.SUCCEEDED, value=text, details=details)
 
     @property
     def hidden_fields(self) -> frozenset[str]:

@@ -9,6 +9,7 @@ from typing import Any
 
 import orjson
 
+from actorjobs._codec.details import encode_with_details
 from actorjobs._jobs.durable.backend import Expiry, JournalBackend
 from actorjobs._jobs.durable.values import message_codec
 from actorjobs._model.durable import Entry, Snapshot, StepState, Wait, WaitResult, with_outcome
@@ -33,9 +34,9 @@ class MemoryJournal(JournalBackend):
         """
         self.entries: dict[str, Entry] = {}
         self._find_finished = find_finished
-        self._inbox = defaultdict[str, deque[str]](deque)
+        self._inbox = defaultdict[str, deque[tuple[str, str | None]]](deque)
         for name, values in messages.items():
-            self._inbox[name] += (message_codec(value.__class__).encode(value)[1] for value in values)
+            self._inbox[name] += (encode_with_details(message_codec(value.__class__), value) for value in values)
         self._skipped = timedelta()
         self._rejections: list[str] = []
 
@@ -65,7 +66,8 @@ class MemoryJournal(JournalBackend):
         done = wait.entry._replace(state=StepState.DONE.value)
         for name in wait.messages:
             if self._inbox[name]:
-                return done._replace(source=name, result=self._inbox[name].popleft())
+                text, details = self._inbox[name].popleft()
+                return done._replace(source=name, result=text, result_details=details)
         for run_id in wait.runs:
             if run := await self._find_finished(run_id):
                 result = orjson.dumps(run.result).decode()
@@ -73,7 +75,13 @@ class MemoryJournal(JournalBackend):
                 cause = run.reason if error is None else f"{error.name}: {error.message}"
                 entry = done._replace(source=run_id)
                 return with_outcome(
-                    entry, run_id=run.id, state=run.state, reason=run.reason, result=result, cause=cause
+                    entry,
+                    run_id=run.id,
+                    state=run.state,
+                    reason=run.reason,
+                    result=result,
+                    details=run.result_details,
+                    cause=cause,
                 )
         return done if wait.is_due else wait.entry
 

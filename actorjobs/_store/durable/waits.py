@@ -45,6 +45,7 @@ _DELETED = "deleted"
 class _AwaitedRun(Child):
     reason: str | None
     result: str | None
+    result_details: str | None
     finished_at: datetime | None
 
     @classmethod
@@ -58,6 +59,7 @@ class _AwaitedRun(Child):
             abandoned_on=None,
             reason=None,
             result=None,
+            result_details=None,
             finished_at=None,
         )
 
@@ -73,6 +75,7 @@ class _PendingMessage(TypedRow):
     sent_at: datetime
     id: str
     value: str
+    value_details: str | None
     """The content, which is not decrypted yet."""
     hidden_fields: str | None
 
@@ -215,6 +218,7 @@ class WaitGroup:
                 state=StepState.DONE.value,
                 source=name,
                 result=self._context.cipher.decrypt(message.id, message.value),
+                result_details=self._context.cipher.decrypt(message.id, message.value_details),
                 hidden_fields=_merge_names(wait.entry.hidden_fields, message.hidden_fields),
             )
             arrivals.append(_Arrival(message.sent_at, message.id, entry, message.id))
@@ -232,6 +236,7 @@ class WaitGroup:
                 state=run.state,
                 reason=run.reason,
                 result=run.result,
+                details=run.result_details,
                 cause=self._causes.get(run.id, run.reason),
             )
             at = run.finished_at or wait.entry.due_at or self._now()

@@ -23,11 +23,10 @@ from sqlalchemy import Connection, Table, bindparam, func, or_, select, text, up
 
 from actorjobs._codec import MAX_SIZE
 from actorjobs._codec.encryption import is_encrypted
-from actorjobs._jobs.versions.links import merge_result
+from actorjobs._jobs.versions.links import merge_input
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lifecycle import is_result_rejected
 from actorjobs._model.run import BatchState, RunState, is_run_id
-from actorjobs._model.unset_fields import carry_unset
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.dependencies.batches import (
     BatchAction,
@@ -562,9 +561,11 @@ def _start_unique(
     deferred_at: dict[str, datetime] = {}
     updates = dict(values)
     for run in sorted(rows.values(), key=lambda run: run.dispatch_order):
-        payload, _, input_from = merged.get(run.id, (run.payload, None, None))
+        payload, unset, input_from = merged.get(run.id, (run.payload, run.unset_fields, None))
+        payload = context.cipher.decrypt(run.id, payload)
+        unset = context.cipher.decrypt(run.id, unset, "unset_fields")
         try:
-            dispatch = describe_as_dispatch(run, context.cipher.decrypt(run.id, payload))
+            dispatch = describe_as_dispatch(replace(run, payload=payload, unset_fields=unset))
         except ActorJobsError as error:
             causes[run.id] = Cause(f"its unique key could not be acquired: {error}")
             continue
@@ -608,7 +609,7 @@ def _finish(connection: Connection, causes: Mapping[str, Cause], state: RunState
 
 
 class _MergedInput(NamedTuple):
-    """The new values of a run that takes the result of another run. The payload is in stored form."""
+    """The new values of a run that takes the result of another run. They are in stored form."""
 
     payload: str
     unset_fields: str | None
@@ -639,6 +640,7 @@ class _Link(LinkVersions):
     payload: str
     unset_fields: str | None
     result: str | None
+    result_details: str | None
     upstream_state: str | None
     upstream_reason: str | None
 
@@ -660,6 +662,7 @@ _LINKS = (
         payload=runs.c.payload,
         unset_fields=runs.c.unset_fields,
         result=upstream_runs.c.result,
+        result_details=upstream_runs.c.result_details,
         result_version=upstream_runs.c.result_version,
         upstream_version=upstream_runs.c.version,
         upstream_state=upstream_runs.c.state,
@@ -677,7 +680,8 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
     inputs = _Inputs(merged={}, corrupt=set(), undecryptable=set(), rejected={})
     if not run_ids:
         return inputs
-    owners = {"payload": "dependent_id", "result": "depends_on_id"}
+    owners = dict.fromkeys(("payload", "unset_fields"), "dependent_id")
+    owners |= dict.fromkeys(("result", "result_details"), "depends_on_id")
     for link in _Link.read_all(context.fetch_all(connection, _LINKS, {"ids": run_ids}, owners=owners)):
         receivers = [] if link.input_fields is None else [link.job]
         context.encryption.refresh_in(connection, receivers)
@@ -703,8 +707,8 @@ def _merge_payload(context: StoreContext, link: _Link, input_fields: str, inputs
         )
         return
     try:
-        payload = merge_result(link.payload, orjson.loads(input_fields), link.result)
-        unset = carry_unset(link.unset_fields, link.payload, payload)
+        fields = orjson.loads(input_fields)
+        payload, unset = merge_input(link.payload, link.unset_fields, fields, link.result, link.result_details)
     except (PayloadInvalid, TypeError, ValueError):
         inputs.corrupt.add(run_id)
         return
@@ -718,4 +722,5 @@ def _merge_payload(context: StoreContext, link: _Link, input_fields: str, inputs
         )
         return
     stored = context.cipher.encrypt(link.job, run_id, payload, "payload")
-    inputs.merged[run_id] = _MergedInput(stored, unset, link.depends_on_id)
+    stored_unset = context.cipher.encrypt(link.job, run_id, unset, "unset_fields")
+    inputs.merged[run_id] = _MergedInput(stored, stored_unset, link.depends_on_id)

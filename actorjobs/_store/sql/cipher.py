@@ -21,23 +21,24 @@ import orjson
 from actorjobs._codec.encryption import Keys, is_encrypted
 from actorjobs._jobs.definition import Definition
 from actorjobs._model.claims import Claim, ClaimResult
+from actorjobs._model.unset_fields import convert_zones
 
 T = TypeVar("T", bound="str | None")
 R = TypeVar("R", bound=Mapping[str, Any])
 
 COLUMNS: Final[Mapping[str, Sequence[str]]] = {
     "actorjobs_runs": (
-        *("payload", "first_payload", "constructor_args", "meta", "fingerprint"),
-        *("checkpoint", "progress", "result"),
+        *("payload", "unset_fields", "first_payload", "constructor_args", "meta", "fingerprint"),
+        *("checkpoint", "progress", "result", "result_details"),
     ),
     "actorjobs_attempts": ("error", "log"),
-    "actorjobs_steps": ("result", "error", "checkpoint"),
+    "actorjobs_steps": ("result", "result_details", "error", "checkpoint"),
     "actorjobs_streams": ("value",),
-    "actorjobs_messages": ("value",),
+    "actorjobs_messages": ("value", "value_details"),
     "actorjobs_schedules": ("envelope",),
     "actorjobs_batches": ("then_calls", "catch_calls", "finally_calls"),
 }
-"""The encrypted columns of each table."""
+"""The encrypted columns of each table. In `unset_fields`, only the time zones are encrypted."""
 ENCRYPTABLE: Final = tuple(dict.fromkeys(name for names in COLUMNS.values() for name in names))
 
 CORRUPT: Final = "it cannot be decrypted"
@@ -76,6 +77,8 @@ class Cipher:
             return text
         if not self.is_encrypting or not self.covers(job):
             return text
+        if column == "unset_fields":
+            return convert_zones(text, lambda zones: self.encrypt(job, owner, zones))
         definition = self.jobs.get(job)
         paths: Sequence[str] = ()
         if column == "error":
@@ -95,8 +98,10 @@ class Cipher:
             text = self.encrypt(job, owner, text)
         return text
 
-    def decrypt(self, owner: str, text: T) -> T | str:
+    def decrypt(self, owner: str, text: T, column: str = "") -> T | str:
         """Decrypt a stored value, or return it unchanged if its key is missing."""
+        if column == "unset_fields" and text is not None:
+            return convert_zones(text, lambda zones: self.decrypt(owner, zones))
         if self.keys is not None and text is not None and is_encrypted(text):
             return self.keys._decrypt(text, owner) or CORRUPT  # pyright: ignore[reportPrivateUsage]
         return text
@@ -107,17 +112,17 @@ class Cipher:
         See `StoreContext.fetch_all` for the meaning of `owners`.
         """
         if owners is not None:
-            return {**row, **{name: self.decrypt(row[owner], row[name]) for name, owner in owners.items()}}
+            return {**row, **{name: self.decrypt(row[owner], row[name], name) for name, owner in owners.items()}}
         owner = str(row.get("run_id") or row.get("id") or row.get("name"))
-        return {**row, **{name: self.decrypt(owner, row[name]) for name in ENCRYPTABLE if row.get(name)}}
+        return {**row, **{name: self.decrypt(owner, row[name], name) for name in ENCRYPTABLE if row.get(name)}}
 
     def decrypt_claims(self, result: ClaimResult) -> ClaimResult:
         return replace(result, claims=[self._decrypt_claim(claim) for claim in result.claims])
 
     def _decrypt_claim(self, claim: Claim) -> Claim:
-        names = ("payload", "constructor_args", "meta", "checkpoint")
+        names = ("payload", "unset_fields", "constructor_args", "meta", "checkpoint")
         stored = {name: getattr(claim, name) for name in names}
-        values: dict[str, Any] = {name: self.decrypt(claim.run_id, text) for name, text in stored.items()}
+        values: dict[str, Any] = {name: self.decrypt(claim.run_id, text, name) for name, text in stored.items()}
         if values == stored and not claim.followers:
             return claim
         return replace(claim, **values, followers=tuple(map(self._decrypt_claim, claim.followers)))

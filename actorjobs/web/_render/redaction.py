@@ -154,7 +154,8 @@ def _strip_step(step: StepRecord) -> StepRecord:
 def _strip_contents(run: Run) -> Run:
     """Remove the data that requires the `payloads` permission."""
     errors = tuple(map(_strip_error, run.errors))
-    hidden: dict[str, Any] = {"payload": None, "unset_fields": None, "result": None, **OTHER_JSON_FIELDS}
+    hidden: dict[str, Any] = dict.fromkeys(("payload", "unset_fields", "result", "result_details"))
+    hidden |= OTHER_JSON_FIELDS
     return replace(run, **hidden, errors=errors, reason=None if run.state is RunState.CANCELED else run.reason)
 
 
