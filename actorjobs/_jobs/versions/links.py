@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import orjson
 
+from actorjobs._model.json_types import Vacancy, list_value_types
 from actorjobs._model.run import InputField
 from actorjobs._model.unset_fields import UnsetFields
 
@@ -35,6 +36,25 @@ def merge_result(payload: str, input_fields: Sequence[str] | str, result: str | 
             fields = cast("dict[str, Any]", value)
         taken = {name: fields[name] for name in (first, *input_fields[1:]) if name and name in fields}
     return orjson.dumps(taken | (orjson.loads(payload) or {})).decode()
+
+
+def explain_dropped_result(input_fields: Sequence[str] | str, result: str | None) -> str | None:
+    """Return why a link must not ignore an untyped result, given as JSON text, if it must not."""
+    vacancies = [] if isinstance(input_fields, str) else list(Vacancy.parse_all(input_fields))
+    if not vacancies:
+        return None
+    value: Any = orjson.loads(result or "null")
+    if isinstance(value, dict) and any(name in value for name in input_fields[1:]):
+        return None
+    types = list_value_types(cast("object", value))
+    for vacancy in vacancies:
+        if vacancy.could_take(types):
+            return (
+                f"it would ignore the result of the previous link, because {vacancy.name!r} has a default. "
+                "To pass the result, remove the default. To ignore it, give the link its own value, as in "
+                f"step({vacancy.name}=...)"
+            )
+    return None
 
 
 def add_defaults(

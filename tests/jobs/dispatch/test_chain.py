@@ -1,6 +1,7 @@
 """`chain()` rejects a link that would ignore a result that fits its optional parameter."""
 
 import typing
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal, Optional
 
@@ -10,6 +11,7 @@ from typing_extensions import TypeAliasType, TypedDict
 
 import actorjobs as aj
 from actorjobs.testing import InlineDispatcher
+from actorjobs.testing.harness import JobHarness
 
 
 class Customer(BaseModel):
@@ -82,6 +84,12 @@ every_link = pytest.mark.parametrize("build_link", [build_function, build_model]
         (RootModel[list[int]], RootModel[list[int]] | None),
         (list[Commented], list[Commented] | None),
         (Named | int, Named | int | None),
+        (list[int], Sequence[int] | None),
+        (set[int], tuple[float, ...] | None),
+        (list[Any], list[int] | None),
+        (int, Any),
+        (int | str, int | None),
+        (dict[str, int], Customer | None),
     ],
 )
 def test_link_that_would_ignore_its_input_is_rejected(build_link: Any, result: Any, parameter: Any) -> None:
@@ -104,7 +112,12 @@ async def test_dictionary_that_may_name_parameters_must_declare_its_keys() -> No
         (int, 7, int, 30, ["none", 30]),
         (list[str], ["a"], list[int] | None, None, ["none", None]),
         (None, None, int | None, 30, ["none", 30]),
-        (Any, 7, Any | None, None, ["none", None]),
+        (Any, None, Any | None, None, ["none", None]),
+        (Any, "sent", list[int] | None, None, ["none", None]),
+        (Any, [2], list[int], [1], ["none", [1]]),
+        (Any, {"target": {"a": 2}}, dict[str, int] | None, None, ["none", {"a": 2}]),
+        (str, "sent", str, "", ["none", ""]),
+        (Customer, Customer(id=2), Commented | None, None, ["none", None]),
         (Commented, Commented(note="late"), Commented | None, None, ["late", None]),
         (Named, {"note": "late"}, Named | None, None, ["late", None]),
         (Selection, Selection(Selection(None)), Selection | None, None, ["none", {"target": None}]),
@@ -129,3 +142,32 @@ async def test_both_fixes_in_the_error_work(result: Any, value: object, stored: 
         assert await perform(source, required) == ["none", stored]
     for optional in (build_function(result | None), build_model(result | None)):
         assert await perform(source, optional, target=None) == ["none", None]
+
+
+@every_link
+@pytest.mark.parametrize(("kind", "default"), [(list[int], []), (tuple[int, ...], ())])
+def test_empty_default_must_not_hide_a_result(build_link: Any, kind: Any, default: object) -> None:
+    with pytest.raises(aj.InvalidOption, match="would ignore the result of find"):
+        aj.chain(build_source(list[int]).step(), build_link(kind, default).step())
+
+
+@pytest.mark.parametrize("value", [[2, 5], []])
+async def test_untyped_result_is_checked_when_it_arrives(every_url: str, value: list[int]) -> None:
+    source = build_source(Any, value)
+    link = build_function(Sequence[int] | None)
+    async with JobHarness(source, link, store=every_url) as harness:
+        refused = await aj.chain(source.step(), link.step()).dispatch()
+        explicit = await aj.chain(source.step(), link.step(target=None)).dispatch()
+        await harness.drain()
+        run = await refused.run()
+        assert (run.state, run.attempt) == ("dead_lettered", 0)
+        assert "step(target=...)" in (run.reason or "")
+        replay = await harness.runtime.runs.replay(run.id, payload={"target": value})
+        await harness.drain()
+        assert (await harness.runtime.runs.get(replay.id)).result == ["none", value]
+        assert await explicit.result() == ["none", None]
+
+
+async def test_inline_dispatcher_does_not_drop_an_untyped_result() -> None:
+    with pytest.raises(aj.InvalidOption, match="would ignore the result"):
+        await perform(build_source(Any, [2, 5]), build_function(list[int] | None))
