@@ -45,6 +45,10 @@ class Branch:
     is_borrowed: bool = False
     """Whether a library's task is standing in for the owner."""
     has_seen_cancel: bool = False
+    handled_error: BaseException | None = None
+    """The error whose `except` or `finally` block contains the branch's current operation."""
+    is_undoing: bool = False
+    """Whether the last step was a compensation outside such a block. See `Rollbacks`."""
     is_resuming: bool = False
     """Whether the branch has only replayed, so its next step may have been cut off."""
     setbacks: set[str] = field(default_factory=set[str])
@@ -243,6 +247,7 @@ class Fork:
         self._parent = parent
         self._tasks: set[asyncio.Task[BranchOutcome]] = set()
         self._started = 0
+        self._was_undoing = False
 
     def start(self, work: Awaitable[Any]) -> asyncio.Task[BranchOutcome]:
         parent = self._parent
@@ -251,6 +256,7 @@ class Fork:
         else:  # The first child takes over the parent's turn, and follows all earlier children.
             parent.forks += 1
             parent.setbacks.clear()
+            self._was_undoing = parent.is_undoing
         parent.children += 1
         path = branch_path(parent.path, parent.forks, self._started)
         self._started += 1
@@ -259,6 +265,7 @@ class Fork:
             path,
             parent=parent,
             has_seen_cancel=parent.has_seen_cancel,
+            is_undoing=parent.is_undoing,
             is_resuming=parent.is_resuming,
             last_seq=parent.last_seq,
             has_stable_path=not self._scheduler.groups,
@@ -273,9 +280,12 @@ class Fork:
         discard(work)  # The task may have been canceled before it started.
         self._tasks.discard(task)
         self._scheduler.awaitables.pop(branch, None)
+        branch.handled_error = None  # Its traceback refers to the branch.
         parent = self._parent
         parent.children -= 1
         parent.has_seen_cancel |= branch.has_seen_cancel
+        if branch.is_undoing != self._was_undoing:
+            parent.is_undoing = branch.is_undoing
         parent.is_resuming &= branch.is_resuming
         parent.setbacks |= branch.setbacks
         parent.skipped += branch.skipped

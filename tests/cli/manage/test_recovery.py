@@ -105,7 +105,7 @@ def test_replay_takes_its_overrides(cli: Cli, failures: Failures, by_id: bool) -
 def test_cancel_prints_its_notes_and_keeps_json_valid(cli: Cli, failures: Failures) -> None:
     assert "This includes 1 dead letter. 1 durable run" in cli("tenants", "cancel", "acme", "--dry-run")[2]
     _, output, errors = cli("runs", "cancel", failures.quote)
-    assert ("compensate" in output, "were not compensated" in errors) == (False, True)
+    assert ("dead-lettered" in output, "runs cancel --force" in errors) == (False, True)
     successor = cli.json("runs", "replay", failures.invalid)["id"]
     _, output, errors = cli("runs", "cancel", failures.invalid, "--json")
     assert (json.loads(output)["id"], f"applies to run {successor} instead" in errors) == (successor, True)

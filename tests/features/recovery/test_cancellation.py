@@ -72,14 +72,18 @@ async def test_failed_compensation_is_finished(shop: Shop, command: str) -> None
 
 
 @pytest.mark.parametrize(("item", "shield"), [("bug", False), ("ship", True)])
-async def test_dead_letter_that_cannot_receive_the_cancellation_is_not_resumed(
+async def test_dead_letter_that_cannot_compensate_needs_force(
     shop: Shop, caplog: pytest.LogCaptureFixture, item: str, shield: bool
 ) -> None:
     handle = await shop.fail(saga.dispatch(shield), item)
-    assert (await handle.cancel()).state is aj.RunState.CANCELED
+    if not shield:  # A shielded step would succeed now, but must not be tried again.
+        failing.add(item)
+    await handle.cancel()
+    await shop.work()
+    assert (await shop.state(handle), "force=True" in caplog.text) == ("dead_lettered", True)
+    assert (await handle.cancel(force=True)).state is aj.RunState.CANCELED
     await shop.recover()
-    assert effects == ["deposit", "alert"]
-    assert f"The completed steps of run {handle.id} were not compensated" in caplog.text
+    assert effects == ["deposit", "alert", "alert"]
     assert "not compensated" in await shop.advice(handle.id)
 
 
@@ -97,7 +101,7 @@ async def test_dry_run_counts_dead_letters_and_shows_how_to_spare_them(shop: Sho
     spared = await shop.runs.cancel_many(state=["scheduled", "queued", "running", "retrying"])
     assert (spared.done, spared.notes) == (1, ())
     [note] = (await shop.runs.cancel_many(everything=True)).notes
-    assert f"run {stuck.id} were not compensated" in note
+    assert (stuck.id in note, "force=True" in note) == (True, True)
 
 
 async def test_compensating_member_does_not_resume_its_canceled_batch(shop: Shop) -> None:

@@ -51,16 +51,15 @@ async def test_cancel_request_can_be_upgraded_to_a_forced_request_once(store: St
 
 
 @pytest.mark.parametrize("force", [False, True])
-async def test_canceled_dead_letter_is_resumed_only_to_compensate(store: Store, force: bool) -> None:
+async def test_canceled_dead_letter_with_a_completed_step_is_resumed(store: Store, force: bool) -> None:
     compensated = await fail_with_compensation(store)
     plain = await end_with_journal(store, Outcome.FAILED)
     compensating = await fail_with_compensation(store, "pending")
     run_ids = [compensated.run_id, plain.run_id, compensating.run_id]
     assert (await store.runs.cancel_many(run_ids, None, None, force=force)).keys() == set(run_ids)
-    *finished, resumed = await store.runs.get_each(run_ids)
-    assert [run.state for run in finished] == [RunState.CANCELED] * 2
-    assert resumed.state is (RunState.CANCELED if force else RunState.QUEUED)
-    assert force or resumed.cancel_requested_at is not None
+    for run in await store.runs.get_each(run_ids):
+        assert run.state is (RunState.CANCELED if force else RunState.QUEUED)
+        assert force or run.cancel_requested_at is not None
 
 
 # Reopening

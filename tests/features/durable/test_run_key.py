@@ -1,4 +1,4 @@
-"""A durable handler that reads `ctx.idempotency_key` between steps logs a warning."""
+"""A durable handler that reads `ctx.idempotency_key` between steps raises `NotDurable`."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
+from actorjobs.errors import NotDurable
 from actorjobs.testing import InlineDispatcher, fake_context
-from actorjobs.testing.harness import JobHarness
 from tests.support.waiting import TIMEOUT_SECONDS
 
-WARNING = "reads ctx.idempotency_key between steps"
+ERROR = "ctx.idempotency_key was read"
 
 
 class Provider:
@@ -75,52 +75,40 @@ async def plain(ctx: aj.JobContext) -> str:
 MISTAKES: list[Any] = [pay, pay_sync, pay_in_branches, pay_in_executor]
 
 
-def warned_jobs(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [message.split()[1] for message in caplog.messages if WARNING in message]
+async def check_dead_letter(runtime: aj.Runtime, job: Any) -> None:
+    run = await runtime.runs.wait((await job.dispatch()).id, TIMEOUT_SECONDS)
+    [error] = run.errors
+    assert (run.state, error.name, ERROR in error.message) == ("dead_lettered", "NotDurable", True)
 
 
-async def test_each_worker_warns_once_per_job(sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
-    for _ in range(2):
-        caplog.clear()
-        async with aj.Runtime(store=sqlite_url, jobs=MISTAKES):
-            for job in MISTAKES * 2:
-                await (await job.dispatch()).result(TIMEOUT_SECONDS)
-        assert warned_jobs(caplog) == [job.name for job in MISTAKES]
+async def test_run_is_dead_lettered(sqlite_url: str) -> None:
+    async with aj.Runtime(store=sqlite_url, jobs=MISTAKES) as runtime:
+        for job in MISTAKES:
+            await check_dead_letter(runtime, job)
 
 
 @pytest.mark.slow
-async def test_child_process_warns_once_per_job(sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_isolated_run_is_dead_lettered(sqlite_url: str) -> None:
     jobs: list[Any] = [pay_isolated, pay_isolated_sync]
-    async with aj.Runtime(store=sqlite_url, jobs=jobs, queues={"default": 1}):
-        for job in jobs * 2:
-            await (await job.dispatch()).result(TIMEOUT_SECONDS)
-    assert warned_jobs(caplog) == [job.name for job in jobs]
+    async with aj.Runtime(store=sqlite_url, jobs=jobs, queues={"default": 1}) as runtime:
+        for job in jobs:
+            await check_dead_letter(runtime, job)
 
 
-async def test_harness_warns_once_per_job(sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
-    async with JobHarness(pay, store=sqlite_url) as harness:
-        await pay.dispatch()
-        await pay.dispatch()
-        await harness.drain()
-    assert warned_jobs(caplog) == [pay.name]
+@pytest.mark.parametrize("job", MISTAKES)
+async def test_inline_dispatcher_raises(job: Any) -> None:
+    with InlineDispatcher(), pytest.raises(NotDurable, match=ERROR):
+        await job.dispatch()
 
 
-async def test_each_inline_dispatcher_warns_once_per_job(caplog: pytest.LogCaptureFixture) -> None:
-    for _ in range(2):
-        caplog.clear()
-        with InlineDispatcher():
-            for job in MISTAKES * 2:
-                await job.dispatch()
-        assert warned_jobs(caplog) == [job.name for job in MISTAKES]
+async def test_fake_context_raises() -> None:
+    with pytest.raises(NotDurable, match=ERROR):
+        await pay(fake_context())
+    with pytest.raises(NotDurable, match=ERROR):
+        pay_sync(fake_context())
 
 
-async def test_each_fake_context_warns_once(caplog: pytest.LogCaptureFixture) -> None:
-    await pay(fake_context())
-    pay_sync(fake_context())
-    assert warned_jobs(caplog) == ["fake:job", "fake:job"]
-
-
-async def test_fake_context_does_not_warn_outside_durable_handlers(caplog: pytest.LogCaptureFixture) -> None:
+async def test_fake_context_has_a_key_outside_durable_handlers() -> None:
     @aj.job("keys:lambda")
     async def pay_correctly(ctx: aj.DurableContext) -> str:
         return await ctx.step("charge", lambda: ctx.idempotency_key)
@@ -128,12 +116,9 @@ async def test_fake_context_does_not_warn_outside_durable_handlers(caplog: pytes
     ctx = fake_context()
     assert await pay_correctly(ctx) != ctx.idempotency_key
     assert await plain(ctx) == ctx.idempotency_key
-    assert not warned_jobs(caplog)
 
 
-async def test_recommended_forms_get_distinct_keys_without_a_warning(
-    sqlite_url: str, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_recommended_forms_get_distinct_keys(sqlite_url: str) -> None:
     run_keys: set[str] = set()
 
     async def middleware(ctx: aj.JobContext, call_next: Callable[[aj.JobContext], Awaitable[Any]]) -> Any:
@@ -166,4 +151,3 @@ async def test_recommended_forms_get_distinct_keys_without_a_warning(
             keys += await (await job.dispatch()).result(TIMEOUT_SECONDS)
     assert len(run_keys) == 3
     assert len({*keys, *run_keys}) == len(keys) + 3
-    assert not warned_jobs(caplog)
