@@ -245,8 +245,8 @@ async def test_cancel_says_whether_a_dead_letter_may_compensate(users: Users, fa
 async def test_notes_are_shown_only_on_the_page_of_their_run(users: Users, failures: Failures) -> None:
     location = (await users.shop.post(f"/runs/{failures.quote}/cancel")).headers["location"]
     notes = location.partition("?notes=")[2]
-    assert "runs cancel --force" in await read(users, f"/runs/{failures.quote}", notes=notes)
-    assert "runs cancel --force" not in await read(users, f"/runs/{failures.saga}", notes=notes)
+    assert "force=True" in await read(users, f"/runs/{failures.quote}", notes=notes)
+    assert "force=True" not in await read(users, f"/runs/{failures.saga}", notes=notes)
     assert "Call us" not in await read(users, f"/runs/{failures.quote}", notes="Call us")
 
 
