@@ -8,6 +8,7 @@ from typing import Any, TypeVar, cast
 import orjson
 
 from actorjobs._codec.details import read_details
+from actorjobs._model.json_types import Vacancy, list_value_types
 from actorjobs._model.run import InputField
 from actorjobs._model.unset_fields import UnsetFields, carry_unset
 from actorjobs._model.zone_names import Path
@@ -81,6 +82,25 @@ def _move(by_path: Mapping[Path, T], source: Path, name: str) -> dict[Path, T]:
     """Return the entries at or below `source`, with their paths in the field that receives it."""
     depth = len(source)
     return {(name, *path[depth:]): entry for path, entry in by_path.items() if path[:depth] == source}
+
+
+def explain_dropped_result(input_fields: Sequence[str] | str, result: str | None) -> str | None:
+    """Return why a link must not ignore an untyped result, given as JSON text, if it must not."""
+    vacancies = [] if isinstance(input_fields, str) else list(Vacancy.parse_all(input_fields))
+    if not vacancies:
+        return None
+    value: Any = orjson.loads(result or "null")
+    if isinstance(value, dict) and any(name in value for name in input_fields[1:]):
+        return None
+    types = list_value_types(cast("object", value))
+    for vacancy in vacancies:
+        if vacancy.could_take(types):
+            return (
+                f"it would ignore the result of the previous link, because {vacancy.name!r} has a default. "
+                "To pass the result, remove the default. To ignore it, give the link its own value, as in "
+                f"step({vacancy.name}=...)"
+            )
+    return None
 
 
 def add_defaults(
