@@ -73,7 +73,8 @@ class Role(StrEnum):
 
     Attributes:
         RAISED: The entry's failure or timeout ended the handler, so a retry repeats it.
-        AFTER_FAILURE: The entry follows such a failure, so a retry may never reach it.
+        AFTER_FAILURE: The entry follows such a failure, or cleans up after an error between
+            steps, so a retry may never reach it.
         REJECTED: The entry would end a retry too. It is a step with an unusable result,
             such as an agent's invalid output, or a compensation that the handler bypassed.
     """

@@ -13,7 +13,7 @@ import typing
 from collections.abc import Callable, Mapping
 from functools import partial
 from types import UnionType
-from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Union, get_args, get_origin
 
 import typing_extensions
 
@@ -58,21 +58,6 @@ def list_union_members(annotation: Any) -> list[Any]:
     if origin in (Union, UnionType):
         return [member for part in get_args(annotation) for member in list_union_members(part)]
     return [annotation]
-
-
-def normalize_type(annotation: Any, parents: tuple[Any, ...] = ()) -> frozenset[Any]:
-    """Return a type's union members in a form that is equal for all spellings of the type."""
-    members: set[Any] = set()
-    for member in list_union_members(annotation):
-        origin = get_origin(member) or member
-        arguments = get_args(member)
-        if origin is Literal:
-            members.update((Literal, value) for value in arguments)
-        elif arguments and member not in parents:  # An alias can be recursive.
-            members.add((origin, *(normalize_type(argument, (*parents, member)) for argument in arguments)))
-        else:
-            members.add(origin)
-    return frozenset(members)
 
 
 def unwrap_partial(work: Any) -> Any:

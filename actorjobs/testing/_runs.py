@@ -19,7 +19,7 @@ from actorjobs._codec import decode, encode
 from actorjobs._jobs.dispatch.chain import find_foreign_links
 from actorjobs._jobs.dispatch.request import run_failed_error
 from actorjobs._jobs.options.unique import Unique
-from actorjobs._jobs.versions.links import merge_input
+from actorjobs._jobs.versions.links import explain_dropped_result, merge_input
 from actorjobs._model.durable import check_run_id
 from actorjobs._model.lifecycle import CANCELABLE, REOPENABLE, TERMINAL, is_result_rejected
 from actorjobs._model.run import (
@@ -277,6 +277,8 @@ class MemoryRuns:
             source = self[after.id].run
             if is_result_rejected(source.state, source.reason):
                 return "continuing a chain after an invalid result"
+            if objection := explain_dropped_result(after.input_fields, encode(source.result)):
+                return f"dead-lettering a chain link ({objection})"
         return None
 
     async def find_finished(self, run_id: str) -> Run | None:

@@ -52,7 +52,7 @@ from actorjobs._store.schema.bulk import (
     update_rows,
     update_runs,
 )
-from actorjobs._store.schema.columns import Values, among
+from actorjobs._store.schema.columns import Values, among, is_found
 from actorjobs._store.schema.connections import TextConnection
 from actorjobs._store.schema.tables import (
     HAS_STEPS_SQL,
@@ -152,10 +152,17 @@ _FINAL_ENTRIES = select(steps.c.run_id.label("id"), steps.c.attempt, *_ENTRY_COL
 )
 _CHANGED_AT = select(func.max(steps.c.at)).where(steps.c.run_id == runs.c.id).scalar_subquery()
 _LAST_WRITER = select(func.max(steps.c.attempt)).where(steps.c.run_id == runs.c.id).correlate(runs).scalar_subquery()
+_HAS_UNFINISHED_ENTRY = is_found(
+    select(steps.c.name)
+    .where(steps.c.run_id == runs.c.id, steps.c.attempt == attempts.c.number, steps.c.state != StepState.DONE.value)
+    .correlate(runs, attempts)
+)
 _WAS_INTERRUPTED = exists().where(
     attempts.c.run_id == runs.c.id,
     attempts.c.outcome.not_in([Outcome.FAILED.value, Outcome.SNOOZED.value, Outcome.SUSPENDED.value]),
     attempts.c.number >= _LAST_WRITER,
+    # A step's timeout is recorded. Any other timeout has occurred while no step was running.
+    (attempts.c.outcome != Outcome.TIMED_OUT.value) | _HAS_UNFINISHED_ENTRY,
 )
 _STATUSES = _JournalStatus.select(
     runs,

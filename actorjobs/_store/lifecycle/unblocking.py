@@ -23,7 +23,7 @@ from sqlalchemy import Connection, Table, bindparam, func, or_, select, text, up
 
 from actorjobs._codec import MAX_SIZE
 from actorjobs._codec.encryption import is_encrypted
-from actorjobs._jobs.versions.links import merge_input
+from actorjobs._jobs.versions.links import explain_dropped_result, merge_input
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lifecycle import is_result_rejected
 from actorjobs._model.run import BatchState, RunState, is_run_id
@@ -708,6 +708,9 @@ def _merge_payload(context: StoreContext, link: _Link, input_fields: str, inputs
         return
     try:
         fields = orjson.loads(input_fields)
+        if objection := explain_dropped_result(fields, link.result):
+            inputs.rejected[run_id] = Cause(f"{objection}. To continue, replay this run with a complete payload")
+            return
         payload, unset = merge_input(link.payload, link.unset_fields, fields, link.result, link.result_details)
     except (PayloadInvalid, TypeError, ValueError):
         inputs.corrupt.add(run_id)

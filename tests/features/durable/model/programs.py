@@ -187,6 +187,8 @@ class Reference:
         self.canceled_again: set[str] = set()
         self.shielded: set[str] = set()
         """The compensations that the program has reached."""
+        self.in_rollback: set[str] = set()
+        """The sleeps and waits that follow a compensation, which a cancellation may let finish."""
         self.ending: tuple[aj.RunState, Any]
         """The final state, with the result or the name of the step that failed."""
         try:
@@ -196,7 +198,13 @@ class Reference:
         except aj.RunCanceled:
             self.ending = aj.RunState.CANCELED, None
 
+    def may_end_canceled(self) -> bool:
+        """Return whether the program's failure may conclude a rollback, which ends a canceled run."""
+        return self.ending[0] is aj.RunState.DEAD_LETTERED and bool(self.shielded) and self.shielded <= self.effects
+
     def _begin(self, name: str, entry_name: str) -> None:
+        if self.shielded and entry_name != name:
+            self.in_rollback.add(entry_name)
         if entry_name in self._canceled:
             if self._has_seen_cancel:
                 self.canceled_again.add(name)

@@ -181,6 +181,8 @@ class Trial:
         canceled = {step.name for step in await runtime.runs.steps(run_id) if step.state is StepState.CANCELED}
         reference = Reference(self.program, canceled)
         state, detail = reference.ending
+        if self._how is Interruption.CANCEL and reference.may_end_canceled() and run.state is aj.RunState.CANCELED:
+            state, detail = run.state, None
         assert self._how is Interruption.CANCEL or not canceled, self
         assert run.state is state, (self, run.errors)
         if state is aj.RunState.DEAD_LETTERED:

@@ -295,7 +295,8 @@ class Simulation:
             check(times <= 1 + self.cut_off[name], f"The effect of {name} happened {times} times")
         if self._is_cut_short(result):
             return
-        check(ending == reference.ending, f"Expected {reference.ending}, got {ending}")
+        is_rolled_back = self.is_cancel_requested and reference.may_end_canceled() and ending[0] is aj.RunState.CANCELED
+        check(is_rolled_back or ending == reference.ending, f"Expected {reference.ending}, got {ending}")
         for name in reference.effects:
             check(self.effects[name], f"The effect of {name} is missing")
         for name in reference.children.union(self.children):
@@ -306,7 +307,7 @@ class Simulation:
             check(not reference.canceled_again, f"A branch was canceled again at {reference.canceled_again}")
             check(canceled.isdisjoint(reference.shielded), "A compensation was canceled")
             if len(self.plan) == 1:  # After a crash, a step that may have started is finished first.
-                missed = (self.after_cancel & reference.before_cancel) - reference.shielded
+                missed = (self.after_cancel & reference.before_cancel) - reference.shielded - reference.in_rollback
                 check(not missed, f"The cancellation was not delivered at {missed}")
 
 
