@@ -368,7 +368,9 @@ async def test_ordered_queue_separates_tenants_and_namespaces(every_url: str) ->
 
 @pytest.mark.slow
 async def test_replaced_and_replayed_runs_go_to_the_end(every_url: str) -> None:
-    latest = aj.job("test:latest", limits=ORDERED, unique=aj.Unique(["account"], on_conflict="replace"))(handle)
+    latest = aj.job(
+        "test:latest", limits=ORDERED, unique=aj.Unique(["account"], while_="active", on_conflict="replace")
+    )(handle)
     async with JobHarness(apply, latest, store=every_url) as harness:
         first = await apply.dispatch("A")
         await latest.dispatch("old", trouble="snooze")

@@ -17,7 +17,7 @@ from tests.features.isolated_jobs import read_key_in_child
 from tests.support.waiting import until
 
 AWKWARD = 'welcome:42 <"Ünal">@' + "x" * 170
-LATEST = aj.Unique(["product"], on_conflict="replace")
+REPLACE = aj.Unique(["product"], while_="active", on_conflict="replace")
 
 
 @aj.job("keys:async")
@@ -130,7 +130,7 @@ async def test_replacement_renews_the_key_only_for_new_arguments(
 
     class Push(aj.Job[Price, None]):
         name = "keys:push"
-        unique = LATEST
+        unique = REPLACE
         retry = aj.Retry(5, aj.Fixed(3600))
         channel: str = "web"
 

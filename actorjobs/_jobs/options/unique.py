@@ -6,8 +6,8 @@ both create a run.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any, Final, Literal, TypeAlias, cast
 
@@ -65,12 +65,13 @@ class Unique:
     period: float | None
     on_conflict: OnConflict
     max_wait: float | None
+    _has_default_while: bool = field(repr=False, compare=False)
 
     def __init__(
         self,
         by: Iterable[str] | None = None,
         *,
-        while_: While = "active",
+        while_: While | None = None,
         period: Duration | None = None,
         on_conflict: OnConflict = "return",
         max_wait: Duration | None = None,
@@ -81,7 +82,9 @@ class Unique:
             by: The names of 1 to 20 payload fields or constructor arguments to compare.
                 By default, all of them are compared.
             while_: `"active"` holds the key until the run finishes, and `"queued"`
-                holds it until the run first starts.
+                holds it until the run first starts. The default is `"active"`. If a job
+                declares `on_conflict="replace"` with `by` and no `period`, its default is
+                `"queued"`, which keeps the latest payload.
             period: Allow one run per fixed window of this length, even after that run
                 has succeeded. In seconds or as a `timedelta`, from 1 second to 366
                 days. Retention keeps the run until the window ends. Requires
@@ -91,8 +94,9 @@ class Unique:
                 waiting. The run keeps its ID, loses its checkpoint, and takes the
                 payload, options, start time, and attempt limit of the new dispatch.
                 With `while_="queued"` and `by`, a failed run is obsolete once a newer
-                payload has started. If the job declares this rule and has no `chunk`,
-                the runs of one key are also performed in order.
+                payload has started. If the job declares this rule, the runs of one key
+                are also performed in order. Unless `by` has every field, this rule cannot
+                be combined with `chunk` or `expires_in`.
             max_wait: The maximum time by which replacements can postpone the start,
                 measured from the first dispatch, in seconds or as a `timedelta`.
                 It never makes a run due earlier than it already was. Requires
@@ -104,10 +108,11 @@ class Unique:
         set_fields(
             self,
             by=None if by is None else _check_by(by),
-            while_=check_choice(while_, "while_", While),
+            while_="active" if while_ is None else check_choice(while_, "while_", While),
             period=None if period is None else seconds(period, "period", low=1, high=_MAX_PERIOD),
             on_conflict=check_choice(on_conflict, "on_conflict", OnConflict),
             max_wait=None if max_wait is None else seconds(max_wait, "max_wait"),
+            _has_default_while=while_ is None,
         )
         if period is not None and while_ == "queued":
             raise InvalidOption("period= cannot be combined with while_='queued'. Remove while_=.")
@@ -149,6 +154,53 @@ class Unique:
                 f"unique has an unknown key {sorted(map(str, unknown))[0][:40]!a}. Valid keys: {', '.join(_FIELDS)}."
             )
         return cls(arguments.pop("by", None), **arguments)
+
+
+def as_job_rule(rule: Unique) -> Unique:
+    """Return a rule with the default `while_` of a job, whose runs can be ordered by their key."""
+    has_default_while = rule._has_default_while  # pyright: ignore[reportPrivateUsage]
+    if has_default_while and rule.on_conflict == "replace" and rule.by is not None and rule.period is None:
+        # A run that has started cannot take a newer payload, which therefore needs its own run.
+        return Unique(rule.by, while_="queued", on_conflict="replace", max_wait=rule.max_wait)
+    return rule
+
+
+def as_dispatch_rule(rule: Unique, declared: Unique | None) -> Unique:
+    """Return the rule of a dispatch, which gets the job's default if the job keeps the latest by the same fields."""
+    if declared is not None and _is_latest(declared) and declared.by == rule.by:
+        return as_job_rule(rule)
+    return rule
+
+
+def _is_latest(rule: Unique) -> bool:
+    return rule.while_ == "queued" and rule.on_conflict == "replace"
+
+
+def check_latest_wins(rule: Unique | None, fields: Collection[str] | None, *, expires: bool, is_chunked: bool) -> None:
+    """Check a rule against the other options of its runs.
+
+    `fields` has the names of the payload fields and constructor arguments, if they are known.
+
+    Raises:
+        InvalidOption: The rule is "keep the latest", but could leave an older payload in effect.
+    """
+    if rule is None or rule.by is None or not _is_latest(rule):
+        return
+    if fields is not None and set(fields) <= set(rule.by):  # All runs of a key have the same payload.
+        return
+    if is_chunked:
+        option = "chunk="
+        risk = "chunks have no order, so an older payload could be applied last"
+    elif expires:
+        option = "expires_in="
+        risk = "the newest payload could expire, and leave older data in place"
+    else:
+        return
+    raise InvalidOption(
+        f"{option} cannot be combined with a Unique rule that keeps the latest payload, because {risk}. "
+        f"Remove {option}, or pass only an ID, omit by=, and load the latest data in the handler. "
+        "If a payload may be dropped while an earlier one is running, pass while_='active'."
+    )
 
 
 def digest_default(value: Any) -> str:
