@@ -56,6 +56,7 @@ from actorjobs._store.lifecycle.deferral import (
     list_deferred,
     replace_with_aliases,
 )
+from actorjobs._store.lifecycle.duplicate_waits import WAITS_FOR_DUPLICATE, find_waiting_runs
 from actorjobs._store.lifecycle.transitions import Cause, finish_blocked
 from actorjobs._store.lifecycle.uniqueness import describe_as_dispatch, start_unique
 from actorjobs._store.records import RunSummary, UnblockResult
@@ -63,7 +64,15 @@ from actorjobs._store.recovery.reopening import restore_dependents
 from actorjobs._store.reports import Dependency
 from actorjobs._store.schema.bulk import delete_among, lock_rows, update_runs
 from actorjobs._store.schema.columns import Values, among, read_id, unindexed
-from actorjobs._store.schema.tables import HAS_WAITS_SQL, WAITING_FOR_RUN, OrderRank, batches, dependencies, runs
+from actorjobs._store.schema.tables import (
+    HAS_WAITS_SQL,
+    WAITING_FOR_DUPLICATE,
+    WAITING_FOR_RUN,
+    OrderRank,
+    batches,
+    dependencies,
+    runs,
+)
 from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.database import LockTimeout, WriteKind
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps
@@ -128,6 +137,9 @@ SELECT 'dependency', depends_on_id FROM (
 UNION ALL
 SELECT 'wait', awaited_id FROM (
   SELECT awaited_id FROM actorjobs_waits WHERE state = '{WAITING_FOR_RUN}' LIMIT {SMALL_TABLE_ROWS}) found
+UNION ALL
+SELECT 'duplicate', awaited_id FROM (
+  SELECT awaited_id FROM actorjobs_waits WHERE state = '{WAITING_FOR_DUPLICATE}' LIMIT {SMALL_TABLE_ROWS}) found
 """)
 _BLOCKED = (
     select(dependencies.c.dependent_id)
@@ -188,11 +200,11 @@ _HAS_PENDING_DEPENDENCY = (
 )
 _RESOLVED = (
     _BLOCKED.add_columns(*_DISPATCH_ORDER)
-    .where(runs.c.namespace == bindparam("namespace"), ~_HAS_PENDING_DEPENDENCY)
+    .where(runs.c.namespace == bindparam("namespace"), ~_HAS_PENDING_DEPENDENCY, ~WAITS_FOR_DUPLICATE)
     .order_by(*_DISPATCH_ORDER)
     .limit(BATCH_SIZE)
 )
-"""The query for blocked runs that have no pending dependencies left."""
+"""The query for blocked runs that have nothing left to wait for."""
 
 
 class DependencyStore(Repository):
@@ -210,6 +222,7 @@ class DependencyStore(Repository):
         first = await self._context.database.read_statement(lambda connection: list(connection.execute(_FIRST_ROWS)))
         awaited = _filter_referenced(ended, [run_id for kind, run_id in first if kind == "wait"])
         depended_on = _filter_referenced(ended, [run_id for kind, run_id in first if kind == "dependency"])
+        duplicates = _filter_referenced(ended, [run_id for kind, run_id in first if kind == "duplicate"])
         resumed: Sequence[NextAttempt] = ()
         check_again: Collection[str] = ()
         if awaited:
@@ -218,9 +231,10 @@ class DependencyStore(Repository):
 
         def find(connection: Connection) -> Candidates:
             run_ids, dependent_batches = find_affected(connection, depended_on)
-            return sorted(run_ids)[:BATCH_SIZE], dependent_batches.union(batch_ids)
+            waiting_ids = find_waiting_runs(connection, duplicates)
+            return sorted(waiting_ids.union(run_ids))[:BATCH_SIZE], dependent_batches.union(batch_ids)
 
-        result = await self._advance(find) if depended_on or batch_ids else UnblockResult()
+        result = await self._advance(find) if depended_on or duplicates or batch_ids else UnblockResult()
         return replace(result, due=(*result.due, *resumed), check_again=list(check_again))
 
     async def sweep(self) -> UnblockResult:
@@ -522,7 +536,7 @@ def _start(
     merged: Mapping[str, _MergedInput],
     now: datetime,
 ) -> UnblockResult:
-    """Unblock locked runs with their merged payloads, unless duplicates do their work."""
+    """Unblock locked runs with their merged payloads, unless duplicates do their work or must finish first."""
     plain: dict[str, Values] = {}
     unique: dict[str, Values] = {}
     for run in rows:
@@ -533,10 +547,13 @@ def _start(
             unique[run.id] = values
         else:
             plain[run.id] = values
-    result = _start_unique(context, connection, unique, merged, now) if unique else UnblockResult()
+    result = UnblockResult()
+    blocked_ids: set[str] = set()
+    if unique:
+        result, blocked_ids = _start_unique(context, connection, unique, merged, now)
     update_runs(connection, plain)
     superseded_ids = {*result.joined, *(summary.run_id for summary in result.canceled)}
-    started = [run for run in rows if run.id not in superseded_ids]
+    started = [run for run in rows if run.id not in superseded_ids and run.id not in blocked_ids]
     delete_among(connection, dependencies.c.dependent_id, [run.id for run in started])
     due = [NextAttempt(run.queue, run.job, run.id, run.next_attempt) for run in started]
     return replace(result, due=[*due, *result.due])
@@ -548,13 +565,15 @@ def _start_unique(
     values: Mapping[str, Values],
     merged: Mapping[str, _MergedInput],
     now: datetime,
-) -> UnblockResult:
+) -> tuple[UnblockResult, set[str]]:
     """Acquire the keys of locked unique runs, and give the runs their new `values`.
 
-    If a duplicate holds the key, a deferred run becomes its alias, and any other run is canceled.
+    If a duplicate holds the key, a deferred run becomes its alias, and any other run is canceled,
+    unless it must wait for the duplicate to finish.
 
     Returns:
-        The runs that did not get their keys, and the duplicates that may have become due.
+        A result with the runs that have ended and the duplicates that may have become due,
+            and the IDs of the runs that stay blocked.
     """
     rows = context.fetch_by_id(connection, RunRow, values, lock=True)
     new: list[NewRun] = []
@@ -574,7 +593,7 @@ def _start_unique(
         if dispatch.envelope.run_at is not None:
             deferred_at[run.id] = run.inserted_at
             updates[run.id] = {**values[run.id], **_restore_dispatch(run, dispatch, now)}
-    duplicates = start_unique(context, connection, new, updates, deferred_at, now)
+    duplicates, blocked_ids = start_unique(context, connection, new, updates, deferred_at, now)
     joined = {run_id: other for run_id, other in duplicates.items() if run_id in deferred_at}
     for run_id in duplicates.keys() - joined.keys():
         causes[run_id] = Cause(f"duplicate of run {duplicates[run_id]}, which does the work instead")
@@ -585,7 +604,7 @@ def _start_unique(
     holder_ids = set(duplicates.values()) - rows.keys()  # A replacement can make an earlier run due.
     for holder in context.fetch_by_id(connection, SummaryRow, holder_ids).values():
         due.append(NextAttempt(holder.queue, holder.job, holder.id, holder.attempt + 1))
-    return UnblockResult(due=due, canceled=canceled, joined=list(joined))
+    return UnblockResult(due=due, canceled=canceled, joined=list(joined)), blocked_ids
 
 
 def _restore_dispatch(run: RunRow, dispatch: NewRun, now: datetime) -> Values:
