@@ -17,7 +17,7 @@ from actorjobs._admin.audit import AuditWriter, describe_criteria, suppress_entr
 from actorjobs._admin.filters import MIN_RATE, Criteria, authorize_listing, build_filter, has_criteria
 from actorjobs._engine.services import Services
 from actorjobs._jobs.policy import Action
-from actorjobs._model.refusals import Refusal, find_refusal
+from actorjobs._model.refusals import OUT_OF_ORDER, Refusal, find_refusal
 from actorjobs._model.run import Run, RunFilter, RunState, only_name
 from actorjobs._store.search.filters import Selection
 from actorjobs._store.search.terms import parse_search_terms
@@ -285,7 +285,9 @@ class _Tally:
         self.refused.setdefault(refusal, _RefusedRuns(refusal, str(error))).add(run_id)
 
     def result(self, plan: Plan) -> BulkResult:
-        notes = tuple(runs.describe(plan.command) for runs in self.refused.values())
+        # Unlike most refused runs, these have work that nothing else has done, so they come first.
+        groups = sorted(self.refused.values(), key=lambda runs: runs.refusal != OUT_OF_ORDER)
+        notes = tuple(runs.describe(plan.command) for runs in groups)
         return BulkResult(
             matched=self.matched, done=self.done, skipped=self.skipped, failed=tuple(self.failed), notes=notes
         )

@@ -8,7 +8,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import NamedTuple
 
-from actorjobs._model.refusals import Refusal
+from actorjobs._model.refusals import OUT_OF_ORDER, Refusal
 
 
 class Reason(Enum):
@@ -18,6 +18,7 @@ class Reason(Enum):
     DELETED_SUCCESSOR = "it had a successor, which may have done its work before it was deleted"
     NEWER_PAYLOAD = "run {} has started with a newer payload"
     DELETED_NEWER_PAYLOAD = "a run with a newer payload has started"
+    OUT_OF_ORDER = "a later run of its Ordered key has started, so it would be applied out of order"
     PARENT_CONTINUED = "its parent, run {}, stopped waiting for it, and may have done its work in another way"
     PARENT_UNFINISHED = "its parent, run {}, has stopped waiting for it, and may be doing its work in another way"
     PARENT_REWOUND = "its parent, run {}, was retried from a step before its dispatch"
@@ -55,9 +56,15 @@ class Obsolescence(NamedTuple):
     def is_overtaken(self) -> bool:
         return self.reason in (Reason.NEWER_PAYLOAD, Reason.DELETED_NEWER_PAYLOAD)
 
+    @property
+    def is_out_of_order(self) -> bool:
+        return self.reason is Reason.OUT_OF_ORDER
+
     def allows_force(self, *, in_bulk: bool = False) -> bool:
         """Return `True` if `force=True` overrides the reason."""
-        return self.concerns_parent if in_bulk else self.reason is not Reason.SUCCESSOR
+        if in_bulk:
+            return self.concerns_parent or self.is_out_of_order
+        return self.reason is not Reason.SUCCESSOR
 
     def describe(self) -> str:
         """Return the reason as a clause."""
@@ -65,5 +72,7 @@ class Obsolescence(NamedTuple):
 
     def to_refusal(self) -> Refusal:
         """Return the reason without the other run's ID."""
+        if self.is_out_of_order:
+            return OUT_OF_ORDER
         clause = self.reason.value.replace(", run {},", "").replace("run {}", "another run")
         return Refusal(f"It is obsolete, because {clause}.", "force" if self.allows_force(in_bulk=True) else None)

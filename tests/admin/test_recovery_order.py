@@ -65,7 +65,7 @@ async def test_order_of_the_commands_does_not_matter(harness: JobHarness, action
     failing.update("ABC")
     handles = [await apply.dispatch(event) for event in "ABC"]
     await harness.advance(10)
-    assert ["overtaken" in await explain(harness, run.id) for run in handles] == [True, True, False]
+    assert not any(["out of order" in await explain(harness, run.id) for run in handles])
     failing.clear()
     await runtime.queues.pause("default")
     _, canceled, _ = [await apply.dispatch(event) for event in "DEF"]

@@ -131,7 +131,8 @@ class World:
         for run in await self._operator.list_runs(state=FAILED):
             if run.id in run_ids:
                 self._ledger.turn += 1
-                await self._operator.follow_advice(run, 0, ("retry", "replay"))
+                if not await self._operator.apply_late(run):
+                    await self._operator.follow_advice(run, 0, ("retry", "replay"))
                 await self._cluster.clock.settle()
 
     async def _check(self, runs: list[aj.types.Run]) -> None:

@@ -271,3 +271,20 @@ async def test_page_of_a_replay_names_a_queue_without_a_worker(users: Users, fai
     location = (await users.shop.post(f"/runs/{failures.invalid}/{action}", **form)).headers["location"]
     path, _, notes = location.removeprefix("/ops/jobs").partition("?notes=")
     assert "so its runs will wait" in await read(users, path, notes=notes)
+
+
+async def test_dashboard_reports_runs_that_are_out_of_order(sqlite_url: str) -> None:
+    @aj.job("ordered:apply", limits=aj.Ordered(), retries=0)
+    async def post(fails: bool) -> None:
+        if fails:
+            raise ConnectionError
+
+    async with aj.Runtime(store=sqlite_url, jobs=[post]) as runtime:
+        dead, _, last = [await post.dispatch(fails) for fails in (True, True, False)]
+        await last.result(timeout=TIMEOUT_SECONDS)
+        users = Users(runtime)
+        assert "This applies it late. To drop it instead, cancel it." in await read(users, f"/runs/{dead.id}")
+        operation = await apply(users, "retry", scope="all", q="job:ordered:apply")
+        page = await read(users, f"/operations/{operation['id']}")
+        assert "Left 2 runs unchanged" in page
+        assert "It is out of order" in page

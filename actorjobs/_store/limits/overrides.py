@@ -23,7 +23,8 @@ from actorjobs._store.limits.budgets import Demand, measure_demand
 from actorjobs._store.limits.keys import KeyLocks, KeyRow, LockedKeys, load_limiters
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads
-from actorjobs._store.limits.positions import OrderStatus, is_overtaken
+from actorjobs._store.limits.positions import OrderStatus
+from actorjobs._store.recovery.order import find_out_of_order
 from actorjobs._store.reports import LimitSetting, LimitUsage
 from actorjobs._store.schema.columns import Values, from_micros
 from actorjobs._store.schema.connections import TextConnection
@@ -137,7 +138,8 @@ class LimitStore(Repository):
     def order_status(self, connection: Connection, run_id: str) -> OrderStatus:
         """Return the relation of a finished run to the other runs of its `Ordered` key."""
         row = self._context.fetch_run_row(connection, run_id)
-        return OrderStatus(row.order_key, row.is_order_holder, is_overtaken(connection, row))
+        is_overtaken = bool(row.order_key and (row.is_overtaken or find_out_of_order(connection, [run_id])))
+        return OrderStatus(row.order_key, row.is_order_holder, is_overtaken)
 
     @reads
     def exhausted(self, connection: Connection, keys: Collection[str]) -> Sequence[LimitUsage]:

@@ -165,3 +165,21 @@ def test_commands_without_the_app_print_their_notes_once(
     assert cli("runs", "reschedule", *selection, "--at", "2h")[2].count("--app") == 1
     assert cli("runs", "reschedule", *selection, "--now")[2] == ""
     assert "--app" not in caplog.text
+
+
+@pytest.mark.slow
+def test_bulk_retry_fails_for_runs_that_are_out_of_order(cli: Cli) -> None:
+    @aj.job("ordered:apply", limits=aj.Ordered(), retries=0)
+    async def post(fails: bool) -> None:
+        if fails:
+            raise ConnectionError
+
+    async def overtake() -> None:
+        async with aj.Runtime(jobs=[post]):
+            handles = [await post.dispatch(fails) for fails in (True, True, False)]
+            await handles[-1].result(timeout=TIMEOUT_SECONDS)
+
+    asyncio.run(overtake())
+    status, _, errors = cli("runs", "retry", "--all", "--yes")
+    assert (status, "Left 2 runs unchanged" in errors, "It is out of order" in errors) == (1, True, True)
+    assert cli("runs", "retry", "--all", "--yes", "--force")[0] == 0

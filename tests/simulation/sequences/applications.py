@@ -38,6 +38,8 @@ class Application:
     """The items that canceling each batch withdraws, which excludes adopted members."""
     members: Sequence[str] = ()
     """The items without which a batch can't succeed, apart from callbacks."""
+    late_after: Sequence[str] = ()
+    """The items whose booking can leave an earlier run of their `Ordered` key out of order."""
     delays_replays: bool = False
     """Whether the operator also tries replays with a delay."""
     has_background_work: bool = False
@@ -48,7 +50,11 @@ class Application:
     """The states that those bulk retries select."""
 
     async def retry_everything(self, world: World) -> None:
-        await world.runtime.runs.retry_many(everything=True, state=self.retried_states)
+        result = await world.runtime.runs.retry_many(everything=True, state=self.retried_states)
+        for run_id, message in result.failed:
+            if f"To apply it late, use `runs retry {run_id} --force`" in message:
+                world.require(any(map(world.count_bookings, self.late_after)), "refused a run that is in order")
+                await world.runtime.runs.retry(run_id, force=True)
         if "canceled" in self.retried_states:
             world.facts.canceled.clear()
 
@@ -204,6 +210,7 @@ def build_ledger(*, setup: Sequence[Action] = (), backlog: Sequence[Action] = ()
         backlog=backlog,
         owed={"a": [], "b": []},
         events={"new entry": post_entry("c", "a", "b")},
+        late_after=["b", "c"],
         delays_replays=True,
     )
 

@@ -1,0 +1,90 @@
+"""Find the dead letters that a retry would apply after a later run of their `Ordered` key.
+
+A later run counts if it has started and has not failed. A run that has been retried manually
+counts only once it starts again, because until then an earlier run still goes first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from operator import attrgetter
+
+from sqlalchemy import ColumnElement, Connection, FromClause, and_, select, tuple_
+
+from actorjobs._model.run import RunState
+from actorjobs._store.context import StoreContext
+from actorjobs._store.limits.positions import POSITION, POSITIONS, Position
+from actorjobs._store.schema.bulk import fetch_among, fetch_ids, update_all
+from actorjobs._store.schema.columns import force_index, is_found
+from actorjobs._store.schema.tables import OrderRank, limit_keys, runs
+from actorjobs._store.sql.run_types import RunRow
+
+_POSITION_INDEX = "actorjobs_runs_position"
+
+
+def _has_position(table: FromClause) -> ColumnElement[bool]:
+    """Build the condition of the position index, which SQLite needs verbatim."""
+    return table.c.order_key.is_not(None) & table.c.order_at.is_not(None)
+
+
+def _overtakes(table: FromClause) -> ColumnElement[bool]:
+    """Build the condition that a run makes the earlier dead letters of its key out of order."""
+    has_not_failed = table.c.finished_at.is_(None) | (table.c.state == RunState.SUCCEEDED.value)
+    is_ordered = _has_position(table) & (table.c.order_key != "")
+    return and_(table.c.order_rank == OrderRank.STARTED.value, is_ordered, has_not_failed)
+
+
+_later = runs.alias("later_runs")
+_LATER = select(_later.c.id).where(
+    _later.c.namespace == runs.c.namespace,
+    _later.c.order_key == runs.c.order_key,
+    _later.c.order_at >= POSITION["order_at"],  # Not every database seeks by a comparison of tuples.
+    tuple_(*_later.c[*POSITION]) > tuple_(*POSITION.values()),
+    _overtakes(_later),
+)
+_OUT_OF_ORDER = select(runs.c.id).where(is_found(force_index(_LATER, _later, _POSITION_INDEX)))
+_OVERTAKING = POSITIONS.where(_overtakes(runs))
+_UNMARKED = force_index(POSITIONS, runs, _POSITION_INDEX).where(
+    runs.c.order_rank.in_([rank.value for rank in OrderRank]),
+    _has_position(runs),
+    runs.c.state != RunState.SUCCEEDED.value,
+    runs.c.is_overtaken.is_(None),
+)
+
+
+def lock_order_keys(context: StoreContext, connection: Connection, rows: Iterable[RunRow]) -> None:
+    """Keep later runs from starting until the transaction that recovers these dead letters has ended.
+
+    A claim cannot see a recovery that has yet to commit, and the recovery cannot see such a claim.
+    Both would then succeed, and the dead letter would be applied after the claimed run. Every claim
+    locks the row of its key, so with this lock, whichever comes second sees the other.
+    """
+    keys = {run.order_key for run in rows if run.order_key and run.is_dead_letter}
+    if not keys or not context.dialect.syntax.locks:
+        return
+    # Retention deletes the rows of idle keys.
+    context.dialect.partition_sql.add_keys(connection, context.namespace, keys, context.now(connection))
+    query = select(limit_keys.c.name).where(limit_keys.c.namespace == context.namespace).order_by(limit_keys.c.name)
+    fetch_among(connection, query.with_for_update(), limit_keys.c.name, keys)
+
+
+def find_out_of_order(connection: Connection, run_ids: Iterable[str]) -> set[str]:
+    """Return the IDs of those of the runs that an existing run has overtaken."""
+    return set(fetch_ids(connection, _OUT_OF_ORDER, runs.c.id, run_ids))
+
+
+def mark_out_of_order(context: StoreContext, connection: Connection, run_ids: Iterable[str]) -> None:
+    """Mark the runs that these runs have overtaken, before these runs are deleted.
+
+    That includes canceled and unfinished runs, which can still become dead letters.
+    """
+    overtaking = Position.read_all(fetch_among(connection, _OVERTAKING, runs.c.id, run_ids))
+    if not overtaking:
+        return
+    last = {run.order_key or "": run.sort_key for run in sorted(overtaking, key=attrgetter("sort_key"))}
+    # A busy key has many later runs.
+    candidates = _UNMARKED.where(
+        runs.c.namespace == context.namespace, runs.c.order_at <= max(run.order_at for run in overtaking)
+    )
+    earlier = Position.read_all(fetch_among(connection, candidates, runs.c.order_key, last))
+    update_all(connection, (run.id for run in earlier if run.sort_key < last[run.order_key or ""]), is_overtaken=True)
