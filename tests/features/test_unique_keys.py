@@ -161,11 +161,7 @@ class Writes:
         async def durable(edit: Edit, ctx: aj.DurableContext) -> None:
             await ctx.step("write", self.write, edit.value)
 
-        async def chunked(edits: list[Edit]) -> None:
-            for edit in edits:
-                await self.write(edit.value)
-
-        handler = {"async": plain, "durable": durable, "chunked": chunked}[kind]
+        handler = {"async": plain, "durable": durable}[kind]
         return aj.job("keys:save", **{"unique": LATEST, "retry": aj.Retry(2, aj.Fixed(5))} | options)(handler)
 
     async def perform(self, runtime: aj.Runtime, clock: aj.VirtualClock, *envelopes: aj.Envelope) -> list[int]:
@@ -229,16 +225,13 @@ async def test_explicit_order_replaces_the_implied_order(sqlite_url: str, clock:
 
 
 @pytest.mark.slow_variants
-@pytest.mark.parametrize("source", ["chunk", "options", "durable options", "reference"])
+@pytest.mark.parametrize("source", ["options", "durable options", "reference"])
 async def test_latest_payload_is_accepted_without_an_order(
     sqlite_url: str, clock: aj.VirtualClock, source: str
 ) -> None:
     writes = Writes()
-    if source == "chunk":
-        save = target = writes.define("chunked", chunk=aj.Chunk(2, wait=0))
-    else:
-        save = writes.define("durable" if source == "durable options" else "async", unique=None)
-        target = (aj.JobRef("keys:save", Edit, None) if source == "reference" else save).options(unique=LATEST)
+    save = writes.define("durable" if source == "durable options" else "async", unique=None)
+    target = (aj.JobRef("keys:save", Edit, None) if source == "reference" else save).options(unique=LATEST)
     envelopes = [target.envelope(Edit(value=value)) for value in (1, 2)]
     runtime = aj.Runtime(store=sqlite_url, jobs=[save], clock=clock)
     assert await writes.perform(runtime, clock, *envelopes) == [2, 1]

@@ -90,7 +90,7 @@ def bill(customer_id: int) -> None: ...
 
 
 @task
-@job_options(unique=aj.Unique(["page"], while_="queued", on_conflict="replace"))
+@job_options(unique=aj.Unique(["page"], on_conflict="replace"))
 def publish(page: int, is_slow: bool = False) -> None:
     if is_slow:
         has_snoozed.set()
