@@ -209,7 +209,7 @@ async def test_no_run_displaces_a_started_head(harness: JobHarness) -> None:
     await apply.dispatch("C")
     await apply.dispatch("D")
     await harness.advance(120)
-    await harness.runtime.runs.retry(dead.id)
+    await harness.runtime.runs.retry(dead.id, force=True)
     await harness.drain()
     assert done == []
     await harness.advance(HOUR)

@@ -37,6 +37,7 @@ from actorjobs._store.dependencies.batches import (
     perform_actions,
     resume_batches,
 )
+from actorjobs._store.dependencies.duplicate_waits import WAITS_FOR_DUPLICATE, find_waiting_runs
 from actorjobs._store.dependencies.graph import (
     BATCH_SIZE,
     IS_BLOCKED,
@@ -56,7 +57,6 @@ from actorjobs._store.lifecycle.deferral import (
     list_deferred,
     replace_with_aliases,
 )
-from actorjobs._store.lifecycle.duplicate_waits import WAITS_FOR_DUPLICATE, find_waiting_runs
 from actorjobs._store.lifecycle.transitions import Cause, finish_blocked
 from actorjobs._store.lifecycle.uniqueness import describe_as_dispatch, start_unique
 from actorjobs._store.records import RunSummary, UnblockResult

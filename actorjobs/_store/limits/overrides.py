@@ -23,8 +23,8 @@ from actorjobs._store.limits.budgets import Demand, measure_demand
 from actorjobs._store.limits.keys import KeyLocks, KeyRow, LockedKeys, load_limiters
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads
+from actorjobs._store.limits.overtaking import find_out_of_order
 from actorjobs._store.limits.positions import OrderStatus
-from actorjobs._store.recovery.order import find_out_of_order
 from actorjobs._store.reports import LimitSetting, LimitUsage
 from actorjobs._store.schema.columns import Values, from_micros
 from actorjobs._store.schema.connections import TextConnection
