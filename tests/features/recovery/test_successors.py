@@ -167,10 +167,8 @@ async def test_advice_for_a_handler_without_a_compensation_leaves_one_charge(sho
     assert effects == ["charge", "Main Street"]
 
 
-@pytest.mark.parametrize(("while_", "seen"), [("active", [[]]), ("queued", [[], ["write"]])])
-async def test_unique_link_sees_earlier_writes_only_if_running_duplicates_do_not_count(
-    sqlite_url: str, while_: Any, seen: list[list[str]]
-) -> None:
+@pytest.mark.parametrize("while_", ["active", "queued"])
+async def test_unique_link_sees_earlier_writes(sqlite_url: str, while_: Any) -> None:
     @aj.job("links:index", unique=aj.Unique(while_=while_))
     async def index() -> None:
         snapshots.append(list(effects))
@@ -187,7 +185,7 @@ async def test_unique_link_sees_earlier_writes_only_if_running_duplicates_do_not
         await clock.advance(5)
         may_finish.set()
         await clock.advance(5)
-    assert snapshots == seen
+    assert snapshots == [[], ["write"]]
 
 
 @pytest.mark.parametrize(("is_fetch_keyed", "pages"), [(True, "abc"), (False, "abxyz")])
