@@ -47,6 +47,11 @@ CANCELING = Refusal(
 AWAITED_RUN_FAILED = Refusal("A run that it awaited has failed, and must be recovered first.")
 JOURNAL = Refusal("Its journal, or that of a related run, does not allow this command.")
 NEEDS_JOB = Refusal("It could overwrite a newer payload, unless you pass --app or register its job.")
+OUT_OF_ORDER = Refusal(
+    "It is out of order, because a later run of its Ordered key has started. "
+    "A forced retry applies it late, and `runs cancel` with its ID drops it.",
+    override="force",
+)
 REPEAT = Refusal(
     "It results from an earlier replay with again=True. To repeat the replays too, pass replayed=True, or --replayed.",
     is_skip=True,

@@ -38,6 +38,14 @@ class HandlerWait(NamedTuple):
     awaited_id: str
 
 
+class DuplicateWait(NamedTuple):
+    """The wait of a blocked unique run for a duplicate that has started."""
+
+    duplicate_id: str
+    is_mutual: bool
+    """Whether the duplicate waits for the blocked run too, directly or through others."""
+
+
 class NeededRun(NamedTuple):
     """A needed run that waits only for its due time, its limits, and a slot."""
 
@@ -78,6 +86,15 @@ class WaitGraph:
 
     def add_need(self, source: str, target: str) -> None:
         self.edges.setdefault(source, []).append(target)
+
+    def is_needed_by(self, node: str, source: str) -> bool:
+        """Return `True` if a line of needs leads from `source` to a node."""
+        reached: set[str] = set()
+        level = {source}
+        while level:
+            level = {target for other in level for target in self.edges.get(other, ())} - reached
+            reached |= level
+        return node in reached
 
     @cached_property
     def depths(self) -> Counter[str]:

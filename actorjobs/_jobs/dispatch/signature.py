@@ -16,6 +16,7 @@ from actorjobs._jobs.options.spec import (
     DEFAULT_QUEUE,
     envelope_fields,
 )
+from actorjobs._jobs.options.unique import Unique, check_latest_wins
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import Envelope, Outcome
@@ -98,6 +99,10 @@ class JobSignature:
         self.payload.codec = self.payload.codec.with_limit(self.max_size)
         result = self.result.with_limit(self.max_size)
         set_fields(self, template=template, result=result, returns_none=_accepts_none(result))
+
+    def check_latest_wins(self, rule: Unique | None, expires_in: float | None) -> None:
+        """Raise `InvalidOption` if runs with these options could leave an older payload in effect."""
+        check_latest_wins(rule, self.payload.fields, expires=expires_in is not None, is_chunked=False)
 
     def encode_result(self, value: object) -> AttemptResult:
         """Validate a result and serialize it.

@@ -34,6 +34,7 @@ from actorjobs._store.schema.columns import among, force_index, is_found
 from actorjobs._store.schema.tables import (
     HAS_STEPS_SQL,
     KEEPS_RESULT,
+    WAITING_FOR_DUPLICATE,
     WAITING_SQL,
     as_indexed,
     batches,
@@ -224,7 +225,9 @@ def is_awaited(run_id: ColumnElement[str]) -> ColumnElement[bool]:
     may_read = or_(waiter.c.finished_at.is_(None), may_be_retried)
     # With a join, MySQL may start from the runs and read all of them.
     has_reader = is_found(select(waiter.c.id).where(waiter.c.id == waits.c.run_id, may_read))
-    query = select(waits.c.run_id).where(waits.c.awaited_id == run_id, has_reader)
+    query = select(waits.c.run_id).where(
+        waits.c.awaited_id == run_id, waits.c.state != WAITING_FOR_DUPLICATE, has_reader
+    )
     return is_found(force_index(query, waits, "actorjobs_waits_awaited"))
 
 

@@ -22,6 +22,7 @@ from actorjobs._model.run import BLOCKED_UNTIL, BatchState, RunState, is_run_id,
 from actorjobs._model.wait_graph import (
     CONCURRENCY_LIMIT,
     MAX_BRANCHES,
+    DuplicateWait,
     HandlerWait,
     NeededRun,
     WaitGraph,
@@ -29,6 +30,7 @@ from actorjobs._model.wait_graph import (
 )
 from actorjobs._store.context import Repository, StoreContext, reads, writes
 from actorjobs._store.dependencies.batches import LIVE, callback_batch_ids
+from actorjobs._store.dependencies.duplicate_waits import find_awaited_duplicates
 from actorjobs._store.dependencies.graph import find_pending_dependencies
 from actorjobs._store.limits.ordering import find_heads
 from actorjobs._store.limits.overrides import compute_usage
@@ -157,6 +159,18 @@ class HandlerWaits(Repository):
         reader.follow_needs()
         return reader.graph
 
+    @reads
+    def find_duplicate_wait(self, connection: Connection, run_id: str) -> DuplicateWait | None:
+        """Return the started duplicate that a blocked run waits for, if there is one."""
+        duplicate_id = find_awaited_duplicates(connection, [run_id], current=True).get(run_id)
+        if duplicate_id is None:
+            return None
+        reader = _GraphReader(self._context, connection)
+        reader.graph.add_need(run_id, duplicate_id)
+        reader.add_recorded_waits(except_owner=None)
+        reader.follow_needs()
+        return DuplicateWait(duplicate_id, is_mutual=reader.graph.is_needed_by(run_id, duplicate_id))
+
 
 class _GraphReader:
     """One read of a `WaitGraph`."""
@@ -233,6 +247,7 @@ class _GraphReader:
             elif run.state in WAITING and run.id not in self.graph.edges:  # One query follows a whole chain.
                 blocked.append(run.id)
         yield from find_pending_dependencies(self._connection, blocked)
+        yield from find_awaited_duplicates(self._connection, blocked, current=True).items()
         yield from self._find_durable_needs([run.id for run in unstarted.values() if run.attempt])
 
         ordered = [run.id for run in unstarted.values() if run.order_key]

@@ -112,7 +112,7 @@ class BulkActionBody(Body):
     force: bool = Field(
         False,
         description="For `cancel`, stop durable runs without letting them compensate. For `retry` and `replay`, "
-        "perform the runs that are obsolete only because of their parents.",
+        "perform the runs that are out of order, or obsolete only because of their parents.",
     )
     dry_run: bool = Field(False, description="Count the matching runs without changing them.")
 

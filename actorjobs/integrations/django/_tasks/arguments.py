@@ -12,7 +12,7 @@ from typing import Any
 from actorjobs._codec.redaction import is_secret_name
 from actorjobs._jobs.options.limits import By, Limit, Rate, field_names, selector_name
 from actorjobs._jobs.options.spec import JobOptions
-from actorjobs._jobs.options.unique import Unique
+from actorjobs._jobs.options.unique import Unique, as_job_rule
 from actorjobs._jobs.payloads import digest_defaults
 from actorjobs._support.validation import set_fields
 from actorjobs.errors import InvalidOption, PayloadInvalid
@@ -99,7 +99,7 @@ def _is_plain(value: object) -> bool:
 
 def task_uniqueness(rule: Unique) -> Unique:
     """Adapt a uniqueness rule to a payload that has all its arguments in `kwargs`."""
-    return Unique.from_json({**rule.to_json(), "by": rule.by and [f"kwargs.{name}" for name in rule.by]})
+    return Unique.from_json({**as_job_rule(rule).to_json(), "by": rule.by and [f"kwargs.{name}" for name in rule.by]})
 
 
 def task_limits(limits: Iterable[Limit], function: Function, takes_context: bool) -> tuple[Limit, ...]:

@@ -136,13 +136,15 @@ def _build_job(task: Task[..., Any]) -> Definition:
     payload = _TaskPayload(task)
     # The unique key omits a value that equals its default, but `perform` does not have the task's parameters.
     payload.optional_fields = task_optional_fields(task.func)
-    return replace(
+    definition = replace(
         definition,
         payload=payload,
         script=f"{task.func.__module__}:{task.func.__qualname__}",
         declared={**definition.declared, "unique": task_uniqueness(unique)} if unique else definition.declared,
         limits=task_limits(limits, task.func, task.takes_context),
     )
+    definition.check_latest_wins(definition.declared.get("unique"), definition.declared.get("expires_in"))
+    return definition
 
 
 class _TaskPayload(ParametersPayload):
