@@ -24,9 +24,9 @@ from actorjobs.errors import InvalidOption
 
 __all__ = ["Settings"]
 
-DEFAULT_FILE = "actorjobs.db"
-DEFAULT_STORE = f"sqlite:///{DEFAULT_FILE}"
+DEFAULT_STORE = "sqlite:///actorjobs.db"
 """The default database URL, a SQLite file in the project's directory, or else in the working directory."""
+DEFAULT_FILE = DEFAULT_STORE.removeprefix("sqlite:///")
 EMBEDDED = "embedded"
 """The `broker_url` value that selects no external broker."""
 PREFIX = "ACTORJOBS_"
