@@ -70,6 +70,9 @@ class Checkpointer:
                 self._copied_version = version
 
     def close(self) -> None:
+        """Update a shared file once more, because the application's connection may stay open."""
+        if self._connections:  # A new connection could apply the log to a file that has since been replaced.
+            self.update_shared_file()
         while self._connections:
             self._connections.pop().close()
 

@@ -85,6 +85,8 @@ async def test_shared_file_receives_the_applications_commits(
         await until(lambda: count_orders_in_file(path) == 1)
         shop.execute("INSERT INTO orders VALUES (2)")
         await until(lambda: count_orders_in_file(path) == 2)
+        shop.execute("INSERT INTO orders VALUES (3)")
+    assert count_orders_in_file(path) == 3
 
 
 def test_only_a_shared_file_that_has_changed_is_checkpointed(
