@@ -12,6 +12,7 @@ from typing import Any, Final, TypeAlias
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from pydantic import BaseModel, RootModel
+from pydantic_core import TzInfo
 
 from actorjobs._codec.fields_set import pair_items
 from actorjobs._codec.invalid_values import SCALARS
@@ -45,11 +46,12 @@ def restore_zones(value: Any, written: object, zones: ZonesByPath) -> Any:
 
     def restore(moment: datetime | time, path: Path) -> datetime | time:
         zone = loaded[zones[path]] if path in zones else None
-        if zone is None or isinstance(moment.tzinfo, ZoneInfo):  # A validator may have chosen a zone.
+        if zone is None:
             return moment
-        if isinstance(moment, time):
-            return moment.replace(tzinfo=zone)  # It has no date, and so it was written without an offset.
-        return moment if moment.tzinfo is None else _move_to_zone(moment, zone)
+        if isinstance(moment, time):  # It has no date, and so it was written without an offset.
+            return moment.replace(tzinfo=moment.tzinfo or zone)
+        # Pydantic parses an offset as `TzInfo`. Any other zone, or none, is the choice of a validator.
+        return _move_to_zone(moment, zone) if isinstance(moment.tzinfo, TzInfo) else moment
 
     return _convert_datetimes(value, written, (), restore)
 

@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo
 
 import orjson
 import pytest
-from pydantic import AwareDatetime, BaseModel, ConfigDict, PlainSerializer, RootModel
+from pydantic import AfterValidator, AwareDatetime, BaseModel, ConfigDict, PlainSerializer, RootModel
 
 from actorjobs._codec import TypeCodec
 from actorjobs._codec.details import apply_record, encode_with_details, restore_details
@@ -128,3 +128,9 @@ def test_reader_that_knows_no_zones_finds_the_bitmap() -> None:
     decompressor = zlib.decompressobj()
     bitmap = decompressor.decompress(b64decode(build_record().removeprefix("z:"), validate=True))
     assert (bitmap, decompressor.eof) == (b"\x40", True)
+
+
+@pytest.mark.parametrize("zone", [UTC, ZoneInfo("Asia/Tokyo")])
+def test_zone_that_the_receivers_validator_chooses_is_kept(zone: Any) -> None:
+    converted = Annotated[datetime, AfterValidator(lambda at: at.astimezone(zone))]
+    assert send(datetime, AT, converted).tzinfo is zone
