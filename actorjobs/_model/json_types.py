@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from functools import lru_cache
+from datetime import datetime, time, timedelta
+from functools import cache, lru_cache
 from typing import Any, NamedTuple, cast
+from uuid import UUID
 
 import orjson
-from pydantic import PydanticUserError, TypeAdapter
+from pydantic import PydanticUserError, TypeAdapter, ValidationError
+from pydantic_core import PydanticOmit
 
 _ANY = "any"
-_KINDS = {bool: "boolean", int: "integer", float: "number", str: "string"}
+_KINDS = {bool: "boolean", int: "integer", float: "number"}
+_FORMATS: dict[str, type] = {"date-time": datetime, "date": datetime, "time": time, "duration": timedelta, "uuid": UUID}
+"""The type that parses each string format of JSON Schema."""
 _MARKER = "?"
 
 
@@ -21,7 +26,7 @@ class JsonType(NamedTuple):
         kind: The type of the value, or of the innermost items of an array, as in JSON Schema.
         depth: The number of arrays around `kind`.
         keys: The keys that a result's object can have, or that a parameter's object needs.
-            `None` stands for any keys.
+            For a string, the same for its formats. `None` stands for any.
     """
 
     kind: str
@@ -73,7 +78,23 @@ def list_value_types(value: object, depth: int = 0) -> set[JsonType]:
         return items or {JsonType(_ANY, depth + 1)}
     if isinstance(value, dict):
         return {JsonType("object", depth, tuple(cast("dict[str, object]", value)))}
+    if isinstance(value, str):
+        formats = tuple(parser.__name__ for parser in dict.fromkeys(_FORMATS.values()) if _parses(parser, value))
+        return {JsonType("string", depth, formats)}
     return set() if value is None else {JsonType(_KINDS[type(value)], depth)}
+
+
+def _parses(parser: type, text: str) -> bool:
+    try:
+        _get_adapter(parser).validate_strings(text)
+    except ValidationError:
+        return False
+    return True
+
+
+@cache
+def _get_adapter(parser: type) -> TypeAdapter[Any]:
+    return TypeAdapter(parser)
 
 
 def list_declared_types(annotation: Any, *, of_result: bool) -> tuple[JsonType, ...]:
@@ -89,7 +110,7 @@ def list_declared_types(annotation: Any, *, of_result: bool) -> tuple[JsonType, 
 def _list_declared_types(annotation: Any, *, of_result: bool) -> tuple[JsonType, ...]:
     try:
         root = TypeAdapter(annotation).json_schema(mode="serialization" if of_result else "validation")
-    except PydanticUserError:  # The type has no JSON schema.
+    except (PydanticUserError, PydanticOmit):  # The type has no JSON schema.
         return (UNKNOWN,)
 
     def walk(schema: Mapping[str, Any], depth: int, references: tuple[str, ...]) -> Iterator[JsonType]:
@@ -107,6 +128,8 @@ def _list_declared_types(annotation: Any, *, of_result: bool) -> tuple[JsonType,
         elif kind == "object":
             keys = schema.get("properties" if of_result else "required")
             yield JsonType(kind, depth, None if keys is None else tuple(keys))
+        elif kind == "string" and schema.get("format") in _FORMATS:
+            yield JsonType(kind, depth, (_FORMATS[schema["format"]].__name__,))
         elif kind != "null":
             yield JsonType(kind if isinstance(kind, str) else _ANY, depth)
 

@@ -3,10 +3,13 @@
 import typing
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import date, datetime
 from typing import Annotated, Any, Literal, Optional
+from uuid import UUID
 
 import pytest
 from pydantic import BaseModel, Field, PositiveInt, RootModel, create_model
+from pydantic.json_schema import SkipJsonSchema
 from typing_extensions import TypeAliasType, TypedDict
 
 import actorjobs as aj
@@ -88,6 +91,8 @@ every_link = pytest.mark.parametrize("build_link", [build_function, build_model]
         (set[int], tuple[float, ...] | None),
         (list[Any], list[int] | None),
         (int, Any),
+        (UUID, str | None),
+        (date, datetime | None),
         (int | str, int | None),
         (dict[str, int], Customer | None),
     ],
@@ -114,6 +119,9 @@ async def test_dictionary_that_may_name_parameters_must_declare_its_keys() -> No
         (None, None, int | None, 30, ["none", 30]),
         (Any, None, Any | None, None, ["none", None]),
         (Any, "sent", list[int] | None, None, ["none", None]),
+        (Any, "sent", date | None, None, ["none", None]),
+        (UUID, UUID(int=1), date | None, None, ["none", None]),
+        (None, None, SkipJsonSchema[int | None], None, ["none", None]),
         (Any, [2], list[int], [1], ["none", [1]]),
         (Any, {"target": {"a": 2}}, dict[str, int] | None, None, ["none", {"a": 2}]),
         (str, "sent", str, "", ["none", ""]),
@@ -171,3 +179,8 @@ async def test_untyped_result_is_checked_when_it_arrives(every_url: str, value: 
 async def test_inline_dispatcher_does_not_drop_an_untyped_result() -> None:
     with pytest.raises(aj.InvalidOption, match="would ignore the result"):
         await perform(build_source(Any, [2, 5]), build_function(list[int] | None))
+
+
+async def test_untyped_result_with_the_format_of_a_parameter_is_not_dropped() -> None:
+    with pytest.raises(aj.InvalidOption, match="would ignore the result"):
+        await perform(build_source(Any, date(2027, 1, 5)), build_function(date | None))
