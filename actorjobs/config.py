@@ -39,8 +39,8 @@ precedence over `ACTORJOBS_<NAME>`.
 _MAX_FILE_LENGTH = 8192
 _MIN_SIMILARITY = 0.7
 """The `difflib` similarity at which a variable counts as a misspelled setting."""
-_COMMON_GUESSES = {"database_url": "store_url", "db_url": "store_url"}
-"""Wrong names that do not resemble the setting that they stand for."""
+_STORE_GUESSES = ("database_url", "db_url", "store", "store_uri")
+"""Wrong names that can only stand for `store_url`."""
 
 logger = logging.getLogger("actorjobs")
 
@@ -197,11 +197,11 @@ def check_store_is_intended(settings: Settings) -> None:
 
 
 def _check_default_store(settings: Settings) -> None:
-    for variable, setting in _find_misspellings(_list_variables()).items():
-        if setting.startswith("store_url"):
+    for name in _STORE_GUESSES:
+        if (variable := f"{PREFIX}{name.upper()}") in os.environ:
             raise InvalidOption(
                 f"{variable} is not a setting, so runs would go to the default store, {DEFAULT_STORE}. "
-                f"Rename it to {PREFIX}{setting.upper()}, or unset it."
+                f"Rename it to {PREFIX}STORE_URL, or unset it."
             )
     # A worker that lacks the store URL would move published jobs into a private SQLite file.
     if settings.broker_url != EMBEDDED:
@@ -212,26 +212,19 @@ def _check_default_store(settings: Settings) -> None:
         )
 
 
-def _list_variables() -> tuple[str, ...]:
-    return tuple(sorted(name for name in os.environ if name.startswith(PREFIX)))
-
-
 @lru_cache
-def _find_misspellings(variables: tuple[str, ...]) -> dict[str, str]:
-    """Return the variables that resemble a setting, with that setting, and warn about them once.
+def _warn_about_misspellings(variables: tuple[str, ...]) -> None:
+    """Warn once about variables that resemble a setting.
 
     Other unknown variables are ignored, because platforms such as Kubernetes set some
     with the same prefix.
     """
     setting_names = {*Settings.model_fields, *(f"{name}_file" for name in FROM_FILES)}
-    misspellings: dict[str, str] = {}
     for variable in variables:
         name = variable.removeprefix(PREFIX).lower()
-        suggestion = _COMMON_GUESSES.get(name) or closest_match(name, setting_names, _MIN_SIMILARITY)
+        suggestion = "store_url" if name in _STORE_GUESSES else closest_match(name, setting_names, _MIN_SIMILARITY)
         if name not in setting_names and suggestion:
             logger.warning("%s is not a setting. Did you mean %s%s?", variable, PREFIX, suggestion.upper())
-            misspellings[variable] = suggestion
-    return misspellings
 
 
 def _use_store_of_project(settings: Settings) -> Settings:
@@ -316,7 +309,7 @@ def load_settings(**overrides: Any) -> Settings:
         print(settings.grace)
         ```
     """
-    _find_misspellings(_list_variables())
+    _warn_about_misspellings(tuple(sorted(name for name in os.environ if name.startswith(PREFIX))))
     values = {name: value for name, value in overrides.items() if value is not None}
     values |= {name: value.load_once() for name, value in values.items() if isinstance(value, UrlSource)}
     for setting in FROM_FILES:

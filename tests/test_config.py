@@ -87,13 +87,22 @@ def test_database_variable_suggests_the_store_url(
     check_store_is_intended(load_settings(store_url=DEFAULT_STORE))
 
 
+@pytest.mark.parametrize("variable", ["ACTORJOBS_STORE_PORT", "ACTORJOBS_TEST_STORE_URL"])
+def test_other_variables_allow_the_default_store(monkeypatch: pytest.MonkeyPatch, variable: str) -> None:
+    monkeypatch.setenv(variable, "5432")
+    monkeypatch.delenv("ACTORJOBS_STORE_URL", raising=False)
+    settings = load_settings()
+    check_store_is_intended(settings)
+    assert settings.store_url == DEFAULT_STORE
+
+
 @pytest.fixture
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Work two levels below a project, past a package that has no table of its own."""
     root = tmp_path / "50% of a shop?"
     (root / "tools/scripts").mkdir(parents=True)
     (root / "pyproject.toml").write_text("[tool.actorjobs]\n")
-    (root / "tools/pyproject.toml").write_text("[tool.ruff]\n")
+    (root / "tools/pyproject.toml").write_text("[tool.ruff]\n{{ a template }}")
     monkeypatch.chdir(root / "tools/scripts")
     monkeypatch.delenv("ACTORJOBS_STORE_URL", raising=False)
     return root

@@ -44,7 +44,7 @@ def find_project() -> Project | None:
     """Return the nearest `pyproject.toml` with `[tool.actorjobs]`, searching upward from the working directory.
 
     Raises:
-        InvalidOption: A `pyproject.toml` on the way is unreadable or malformed.
+        InvalidOption: A `pyproject.toml` that may have the table is unreadable or malformed.
     """
     try:
         depth = len(Path.cwd().parts)
@@ -59,7 +59,10 @@ def find_project() -> Project | None:
 
 def _read_table(file: Path) -> dict[str, Any] | None:
     try:
-        tools = _parse_toml(file.read_text(encoding="utf-8-sig")).get("tool", {})
+        content = file.read_bytes()
+        if b"actorjobs" not in content and file.parent != Path():  # An unrelated file, such as a template's.
+            return None
+        tools = _parse_toml(content.decode("utf-8-sig")).get("tool", {})
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
         raise InvalidOption(f"Cannot read {file}: {error}") from None
     try:
