@@ -62,6 +62,7 @@ async def test_payload_that_arrives_during_a_run_is_applied_last(every_url: str)
         (REPLACE, None, "queued"),
         (REPLACE, aj.Unique(["product"], on_conflict="replace", max_wait=5), "queued"),
         (REPLACE, aj.Unique(["cents"], on_conflict="replace"), "active"),
+        (REPLACE, aj.Unique(["product"]), "queued"),
         (REPLACE, ACTIVE, "active"),
         (None, REPLACE, "active"),
         (ACTIVE, None, "active"),
@@ -91,6 +92,15 @@ async def test_run_from_before_the_upgrade_is_replaced(every_url: str, is_retryi
         await harness.advance(100)
         assert (await new.run()).id == old.id
     assert pushed == [2, 3]
+
+
+async def test_another_service_replaces_a_waiting_run(every_url: str) -> None:
+    reference = aj.JobRef("latest:push", Price, None).options(unique=REPLACE)
+    async with JobHarness(push, store=every_url) as harness:
+        await push.options(delay=10).dispatch(7, 1)
+        await reference.options(delay=5).dispatch(Price(product=7, cents=2))
+        await harness.advance(60)
+    assert pushed == [2]
 
 
 def test_options_that_let_older_data_win_are_refused() -> None:

@@ -158,18 +158,23 @@ class Unique:
 
 def as_job_rule(rule: Unique) -> Unique:
     """Return a rule with the default `while_` of a job, whose runs can be ordered by their key."""
-    has_default_while = rule._has_default_while  # pyright: ignore[reportPrivateUsage]
-    if has_default_while and rule.on_conflict == "replace" and rule.by is not None and rule.period is None:
-        # A run that has started cannot take a newer payload, which therefore needs its own run.
-        return Unique(rule.by, while_="queued", on_conflict="replace", max_wait=rule.max_wait)
-    return rule
+    # A run that has started cannot take a newer payload, which therefore needs its own run.
+    return _while_queued(rule) if rule.on_conflict == "replace" and _may_change_while(rule) else rule
 
 
 def as_dispatch_rule(rule: Unique, declared: Unique | None) -> Unique:
     """Return the rule of a dispatch, which gets the job's default if the job keeps the latest by the same fields."""
-    if declared is not None and _is_latest(declared) and declared.by == rule.by:
-        return as_job_rule(rule)
-    return rule
+    if declared is None or not _is_latest(declared) or declared.by != rule.by or not _may_change_while(rule):
+        return rule
+    return _while_queued(rule)
+
+
+def _may_change_while(rule: Unique) -> bool:
+    return rule._has_default_while and rule.by is not None and rule.period is None  # pyright: ignore[reportPrivateUsage]
+
+
+def _while_queued(rule: Unique) -> Unique:
+    return Unique(rule.by, while_="queued", on_conflict=rule.on_conflict, max_wait=rule.max_wait)
 
 
 def _is_latest(rule: Unique) -> bool:
