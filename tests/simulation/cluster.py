@@ -51,6 +51,10 @@ class Cluster(Fleet):
         await self.rollout()
         return self
 
+    @property
+    def _keys(self) -> aj.Keys | None:
+        return aj.Keys(KEY) if "encryption" in self.settings else None
+
     def _configure(self, release: Release) -> dict[str, Any]:
         queue = aj.Queue(CONCURRENCY, fair_by="tenant" if "fairness" in self.settings else None)
         names = [*release.queues, REMOTE_QUEUE] if "remote" in self.jobs else release.queues
@@ -58,7 +62,7 @@ class Cluster(Fleet):
             "jobs": [release.job(name) for name in self.jobs if release.has_job(name)],
             "queues": dict.fromkeys(names, queue),
             "middleware": [self._pools.track_handler],
-            "encryption": aj.Keys(KEY) if "encryption" in self.settings else None,
+            "encryption": self._keys,
             "lease": MIN_LEASE,
             "random": Random(0),
         }
@@ -82,7 +86,7 @@ class Cluster(Fleet):
 
     def new_other_service(self) -> aj.Runtime:
         """Return the runtime of a second service, which has none of the jobs."""
-        return aj.Runtime(store=self.database.url, clock=self.clock)
+        return aj.Runtime(store=self.database.url, clock=self.clock, encryption=self._keys)
 
     async def release(self, *changes: str) -> None:
         """Build a release on top of the latest one. Processes adopt it when they restart."""

@@ -138,6 +138,8 @@ class Ledger:
     """The payload version of the latest release."""
     requests: dict[int, Request] = field(default_factory=dict)
     calls: list[Call] = field(default_factory=list)
+    started: defaultdict[tuple[str, str], set[str]] = field(default_factory=lambda: defaultdict(set))
+    """The IDs of the runs that an actor has taken, by job and tenant, even if they have made no call."""
     paused: set[Scope] = field(default_factory=set)
     limited: dict[Scope, int] = field(default_factory=dict)
     """The turn in which an operator limited each scope to one run at a time."""

@@ -35,6 +35,7 @@ class PoolMonitor:
         async def record(pool: Pool, crew: Crew, waiting: WaitingClaim, slot: Slot) -> None:
             for run in (waiting.claim, *waiting.claim.followers):
                 self._concurrencies[run.run_id] = pool.load.concurrency
+                self._service.ledger.started[run.job, run.tenant or ""].add(run.run_id)
             await perform(pool, crew, waiting, slot)
 
         with patch.object(Pool, "_perform", record):
