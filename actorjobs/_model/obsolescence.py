@@ -18,6 +18,7 @@ class Reason(Enum):
     DELETED_SUCCESSOR = "it had a successor, which may have done its work before it was deleted"
     NEWER_PAYLOAD = "run {} has started with a newer payload"
     DELETED_NEWER_PAYLOAD = "a run with a newer payload has started"
+    KEY_TAKEN = "a later run took its idempotency key, and may have done its work"
     OUT_OF_ORDER = "a later run of its Ordered key has started, so it would be applied out of order"
     PARENT_CONTINUED = "its parent, run {}, stopped waiting for it, and may have done its work in another way"
     PARENT_UNFINISHED = "its parent, run {}, has stopped waiting for it, and may be doing its work in another way"

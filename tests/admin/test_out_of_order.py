@@ -92,10 +92,32 @@ async def test_runs_that_nothing_has_overtaken_recover_in_order(harness: JobHarn
     assert [event for event in done if event != "x"] == ["A", "B"]
 
 
-async def test_cancellation_of_an_overtaken_run_can_be_undone(harness: JobHarness) -> None:
+@pytest.mark.parametrize("is_later_deleted", [False, True])
+async def test_dropped_dead_letter_is_refused_once_overtaken(harness: JobHarness, is_later_deleted: bool) -> None:
     admin = harness.runtime.runs
-    run_id = await fail(harness, "A")
+    dropped_id, other_id = await fail(harness, "A"), await fail(harness, "x", 8)
+    later = await apply.dispatch("B")
+    await harness.drain()
+    await admin.cancel(dropped_id)
+    await admin.cancel(other_id)
+    if is_later_deleted:
+        await admin.delete(later.id)
+    for recover in (admin.retry, admin.replay):
+        with pytest.raises(aj.RunStateConflict, match="out of order"):
+            await recover(dropped_id)
+    assert (await admin.retry_many(state="canceled")).done == 1
+    await harness.drain()
+    await admin.retry(dropped_id, force=True)
+    await harness.drain()
+    assert done == ["B", "x", "A"]
+
+
+async def test_cancellation_of_a_run_that_never_failed_can_be_undone(harness: JobHarness) -> None:
+    admin = harness.runtime.runs
+    await harness.runtime.queues.pause("default")
+    run_id = (await apply.dispatch("A")).id
     await admin.cancel(run_id)
+    await harness.runtime.queues.resume("default")
     await apply.dispatch("B")
     await harness.drain()
     assert "repeating it applies it out of order" in " ".join((await admin.explain(run_id)).reasons)

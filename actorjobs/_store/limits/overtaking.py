@@ -2,11 +2,13 @@
 
 A later run counts if it has started and has not failed. A run that has been retried manually
 counts only once it starts again, because until then an earlier run still goes first.
+
+A dead letter still counts once it is canceled, because that is how an operator drops it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from operator import attrgetter
 
 from sqlalchemy import ColumnElement, Connection, FromClause, and_, select, tuple_
@@ -16,8 +18,8 @@ from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.positions import POSITION, POSITIONS, Position
 from actorjobs._store.schema.bulk import fetch_among, fetch_ids, update_all
 from actorjobs._store.schema.columns import force_index, is_found
-from actorjobs._store.schema.tables import OrderRank, limit_keys, runs
-from actorjobs._store.sql.run_types import RunRow
+from actorjobs._store.schema.tables import OrderRank, attempts, events, limit_keys, runs
+from actorjobs._store.sql.run_types import RunRow, RunStatus
 
 _POSITION_INDEX = "actorjobs_runs_position"
 
@@ -50,6 +52,12 @@ _UNMARKED = force_index(POSITIONS, runs, _POSITION_INDEX).where(
     runs.c.state != RunState.SUCCEEDED.value,
     runs.c.is_overtaken.is_(None),
 )
+_DEAD = RunState.DEAD_LETTERED.value
+# A run that is dead-lettered without an attempt has an event instead.
+_WAS_DEAD_LETTER = select(runs.c.id).where(
+    is_found(select(attempts.c.run_id).where(attempts.c.run_id == runs.c.id, attempts.c.next_state == _DEAD))
+    | is_found(select(events.c.run_id).where(events.c.run_id == runs.c.id, events.c.state == _DEAD))
+)
 
 
 def lock_order_keys(context: StoreContext, connection: Connection, rows: Iterable[RunRow]) -> None:
@@ -59,13 +67,20 @@ def lock_order_keys(context: StoreContext, connection: Connection, rows: Iterabl
     Both would then succeed, and the dead letter would be applied after the claimed run. Every claim
     locks the row of its key, so with this lock, whichever comes second sees the other.
     """
-    keys = {run.order_key for run in rows if run.order_key and run.is_dead_letter}
+    keys = {run.order_key for run in rows if run.order_key and run.has_failed}
     if not keys or not context.dialect.syntax.locks:
         return
     # Retention deletes the rows of idle keys.
     context.dialect.partition_sql.add_keys(connection, context.namespace, keys, context.now(connection))
     query = select(limit_keys.c.name).where(limit_keys.c.namespace == context.namespace).order_by(limit_keys.c.name)
     fetch_among(connection, query.with_for_update(), limit_keys.c.name, keys)
+
+
+def filter_dead_lettered(connection: Connection, failed: Collection[RunStatus]) -> set[str]:
+    """Return the IDs of those of the failed runs that are dead letters, or have been."""
+    dead_ids = {run.id for run in failed if run.is_dead_letter}
+    other_ids = {run.id for run in failed} - dead_ids
+    return dead_ids.union(fetch_ids(connection, _WAS_DEAD_LETTER, runs.c.id, other_ids))
 
 
 def find_out_of_order(connection: Connection, run_ids: Iterable[str]) -> set[str]:

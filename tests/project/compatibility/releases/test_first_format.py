@@ -18,6 +18,7 @@ from actorjobs._store.backends.registry import upgrade_sql
 from actorjobs._store.sql.migrate import upgrade
 from tests.project.compatibility.releases import jobs
 from tests.project.compatibility.releases.stores import FIRST_FORMAT, UPGRADED_AT, call, load_store, migrate, read_cases
+from tests.store.support import write_row
 
 
 @pytest.fixture
@@ -54,6 +55,23 @@ async def test_run_whose_key_was_taken_stays_obsolete(upgraded: aj.Runtime, cloc
     await upgraded.runs.retry(cases["key taken"].id, force=True)
     await clock.settle()
     assert jobs.calls[-1] == "key taken"
+
+
+@pytest.mark.parametrize("state", ["dead_lettered", "canceled", "expired"])
+async def test_taken_key_is_the_reason_in_every_failed_state(upgraded: aj.Runtime, state: str) -> None:
+    run_id = (await read_cases(upgraded))["key taken"].id
+    await write_row(upgraded.store, run_id, state=state, order_key="account=7")
+    reason = "a later run took its idempotency key"
+    for repeat in (upgraded.runs.retry, upgraded.runs.replay):
+        with pytest.raises(aj.RunStateConflict, match=reason):
+            await repeat(run_id)
+    result = await upgraded.runs.retry_many(job="flaky", state=state, force=True)
+    assert reason in dict(result.failed)[run_id]
+
+    replay = await upgraded.runs.replay(run_id, force=True, delay=60)
+    await upgraded.runs.cancel(replay.id)
+    with pytest.raises(aj.RunStateConflict, match=reason):
+        await upgraded.runs.retry(replay.id)
 
 
 async def test_steps_that_a_later_run_relies_on_are_not_undone(upgraded: aj.Runtime, clock: aj.VirtualClock) -> None:

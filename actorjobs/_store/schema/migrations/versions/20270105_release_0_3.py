@@ -24,7 +24,7 @@ _RUNS = "actorjobs_runs"
 
 
 def upgrade(op: Operations) -> None:
-    """Convert the first format to the second, and add the new tables and columns.
+    """Add the new tables and columns, and convert the first format to the second.
 
     On MySQL and MariaDB, each DDL statement commits implicitly. Finished steps are
     skipped, so that an interrupted migration can be run again.
@@ -36,8 +36,6 @@ def upgrade(op: Operations) -> None:
     types = _TYPES[context.dialect.name](context.dialect)
     if context.as_sql:
         _refuse_first_format(op)
-    else:
-        _convert_first_format(op, types)
 
     for table, columns in _define_new_tables(types).items():
         if context.as_sql or not _has_table(op, table):
@@ -46,6 +44,8 @@ def upgrade(op: Operations) -> None:
         for column in columns:
             if context.as_sql or not _has_column(op, table, column.name):
                 op.add_column(table, column)
+    if not context.as_sql:
+        _convert_first_format(op, types)
 
 
 def downgrade(op: Operations) -> None:
@@ -74,7 +74,7 @@ def _define_new_tables(types: "_Types") -> dict[str, list[sa.Column[Any]]]:
 def _define_new_columns(types: "_Types") -> dict[str, list[sa.Column[Any]]]:
     """Return the new, nullable columns of each existing table, by the table's name."""
     return {
-        _RUNS: [sa.Column("result_details", types.text)],
+        _RUNS: [sa.Column("result_details", types.text), sa.Column("is_key_taken", sa.Boolean)],
         "actorjobs_steps": [sa.Column("result_details", types.text)],
         "actorjobs_messages": [sa.Column("value_details", types.text)],
     }
@@ -162,15 +162,16 @@ def _record_parents_as_sources(connection: sa.Connection) -> None:
 def _keep_obsolete(connection: sa.Connection) -> None:
     """Keep the failed runs obsolete whose expired idempotency key a later run has taken.
 
-    `is_overtaken` has the same rules as `key_taken_by`: only `force=True` repeats the run,
+    `is_key_taken` has the same rules as `key_taken_by`: only `force=True` repeats the run,
     and a replay inherits the mark. Without `canceled_with`, no other retry restores it.
+    `is_overtaken` has that effect on processes of the second format, also after a downgrade.
 
     Canceling a durable dead letter would also undo its steps, although a later run with the
     same `work_key` relies on their effects. That run therefore becomes its successor, which
     ends its hold on an `Ordered` key too, from `HOLDING` (4) to `STARTED` (0). If that run
     was deleted, its key is unknown, and may have been the same.
     """
-    mark = """UPDATE actorjobs_runs SET is_overtaken = true, canceled_with = NULL
+    mark = """UPDATE actorjobs_runs SET is_key_taken = true, is_overtaken = true, canceled_with = NULL
         WHERE key_taken_by IS NOT NULL AND state <> 'succeeded'"""
     connection.execute(sa.text(mark))
     relied_on = """SELECT r.id FROM actorjobs_runs r LEFT JOIN actorjobs_runs taker ON taker.id = r.key_taken_by
