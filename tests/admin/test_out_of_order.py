@@ -165,3 +165,26 @@ async def test_retry_waits_for_a_concurrent_claim(postgres_url: str) -> None:
                     break
         with pytest.raises(aj.RunStateConflict, match="out of order"):
             await retry
+
+
+@aj.job("late:push", unique=aj.Unique(["product"], on_conflict="replace"), limits=aj.Ordered(by="shop"), retries=0)
+async def push(product: str, cents: int, shop: int = 7) -> None:
+    if product in failing:
+        raise ConnectionError
+    done.append(product)
+
+
+async def test_deleted_run_of_another_product_is_not_a_newer_payload(every_url: str) -> None:
+    async with JobHarness(push, store=every_url) as harness:
+        admin = harness.runtime.runs
+        failing.add("A")
+        dead = await push.dispatch("A", 100)
+        later = await push.dispatch("B", 200)
+        await harness.drain()
+        failing.clear()
+        await admin.delete(later.id)
+        with pytest.raises(aj.RunStateConflict, match="out of order"):
+            await admin.retry(dead.id)
+        await admin.retry_many(state="dead_lettered", force=True)
+        await harness.drain()
+    assert done == ["B", "A"]

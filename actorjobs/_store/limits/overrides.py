@@ -138,7 +138,7 @@ class LimitStore(Repository):
     def order_status(self, connection: Connection, run_id: str) -> OrderStatus:
         """Return the relation of a finished run to the other runs of its `Ordered` key."""
         row = self._context.fetch_run_row(connection, run_id)
-        is_overtaken = bool(row.order_key and (row.is_overtaken or find_out_of_order(connection, [run_id])))
+        is_overtaken = bool(row.order_key and find_out_of_order(connection, [run_id]))
         return OrderStatus(row.order_key, row.is_order_holder, is_overtaken)
 
     @reads

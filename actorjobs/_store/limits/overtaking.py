@@ -44,13 +44,15 @@ _LATER = select(_later.c.id).where(
     tuple_(*_later.c[*POSITION]) > tuple_(*POSITION.values()),
     _overtakes(_later),
 )
-_OUT_OF_ORDER = select(runs.c.id).where(is_found(force_index(_LATER, _later, _POSITION_INDEX)))
+_OUT_OF_ORDER = select(runs.c.id).where(
+    runs.c.is_out_of_order.is_not(None) | is_found(force_index(_LATER, _later, _POSITION_INDEX))
+)
 _OVERTAKING = POSITIONS.where(_overtakes(runs))
 _UNMARKED = force_index(POSITIONS, runs, _POSITION_INDEX).where(
     runs.c.order_rank.in_([rank.value for rank in OrderRank]),
     _has_position(runs),
     runs.c.state != RunState.SUCCEEDED.value,
-    runs.c.is_overtaken.is_(None),
+    runs.c.is_out_of_order.is_(None),
 )
 _DEAD = RunState.DEAD_LETTERED.value
 # A run that is dead-lettered without an attempt has an event instead.
@@ -84,7 +86,7 @@ def filter_dead_lettered(connection: Connection, failed: Collection[RunStatus]) 
 
 
 def find_out_of_order(connection: Connection, run_ids: Iterable[str]) -> set[str]:
-    """Return the IDs of those of the runs that an existing run has overtaken."""
+    """Return the IDs of those of the runs that a later run has overtaken."""
     return set(fetch_ids(connection, _OUT_OF_ORDER, runs.c.id, run_ids))
 
 
@@ -102,4 +104,5 @@ def mark_out_of_order(context: StoreContext, connection: Connection, run_ids: It
         runs.c.namespace == context.namespace, runs.c.order_at <= max(run.order_at for run in overtaking)
     )
     earlier = Position.read_all(fetch_among(connection, candidates, runs.c.order_key, last))
-    update_all(connection, (run.id for run in earlier if run.sort_key < last[run.order_key or ""]), is_overtaken=True)
+    overtaken_ids = [run.id for run in earlier if run.sort_key < last[run.order_key or ""]]
+    update_all(connection, overtaken_ids, is_out_of_order=True)

@@ -219,6 +219,8 @@ class RunRow(LockedRun, KeyedRun):
     costs: str | None
     abandoned_on: str | None
     is_overtaken: bool | None
+    is_key_taken: bool | None
+    is_out_of_order: bool | None
     is_shared: bool | None
 
     @property

@@ -23,7 +23,7 @@ COMPARED_COLUMNS = {
         parent, batch, replay_of, replayed_as, work_key, idempotency_key IS NULL, unique_digest, latest_key,
         order_key || order_rank, checkpoint, generation, expires_at IS NULL,
         abandoned_on, canceled_with, cancel_requested_at IS NULL, cancel_forced_at IS NULL,
-        is_overtaken, is_shared
+        is_overtaken, is_out_of_order, is_shared
     """,
     "actorjobs_steps": "run_id, name, kind, state, role, other_run",
     "actorjobs_waits": "run_id, name, state, awaited_id",

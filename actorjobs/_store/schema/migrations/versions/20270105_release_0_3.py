@@ -74,7 +74,11 @@ def _define_new_tables(types: "_Types") -> dict[str, list[sa.Column[Any]]]:
 def _define_new_columns(types: "_Types") -> dict[str, list[sa.Column[Any]]]:
     """Return the new, nullable columns of each existing table, by the table's name."""
     return {
-        _RUNS: [sa.Column("result_details", types.text), sa.Column("is_key_taken", sa.Boolean)],
+        _RUNS: [
+            sa.Column("result_details", types.text),
+            sa.Column("is_key_taken", sa.Boolean),
+            sa.Column("is_out_of_order", sa.Boolean),
+        ],
         "actorjobs_steps": [sa.Column("result_details", types.text)],
         "actorjobs_messages": [sa.Column("value_details", types.text)],
     }
