@@ -20,6 +20,8 @@ class Rollbacks:
         """The errors that have led to a compensation, by ID."""
         self._cleanup: dict[str, BaseException] = {}
         """The error that was being handled at each other operation, by entry name."""
+        self.interrupted: dict[str, set[str]] = {}
+        """The failed entries that were being handled at each operation that received the cancellation."""
 
     def reach(self, name: str, branch: Branch, *, is_step: bool, is_compensation: bool) -> None:
         """Handle a branch's arrival at an operation."""

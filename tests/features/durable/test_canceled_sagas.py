@@ -13,7 +13,7 @@ import pytest
 import actorjobs as aj
 from actorjobs.testing.harness import JobHarness
 from tests.features.durable.effects import DAY, ONCE, Declined, define, do, do_sync, done, note
-from tests.support.waiting import TIMEOUT_SECONDS
+from tests.support.waiting import TIMEOUT_SECONDS, becomes
 
 SOLD_OUT = "Sold out."
 
@@ -195,6 +195,110 @@ async def test_waiting_rollback_can_be_forced_to_stop(sqlite_url: str, caplog: p
         assert await cancel(harness, handle) == "scheduled"
         assert "force=True" in caplog.text
         assert (await handle.cancel(force=True)).state == "canceled"
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("trigger", ["cancel", "deadline"])
+@pytest.mark.parametrize("operation", ["step", "dispatch"])
+@pytest.mark.parametrize("ending", ["raise", "continue"])
+async def test_rollback_performs_its_plain_steps(sqlite_url: str, trigger: str, operation: str, ending: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        try:
+            await ctx.step("book", do, "book", aj.Fail(SOLD_OUT))
+        except aj.StepFailed:
+            await ctx.compensate("void", do, "void")
+            await ctx.sleep("settlement", 1200)
+            if operation == "step":
+                await ctx.step("mail", do, "mail")
+            else:
+                await ctx.wait_for(await ctx.dispatch("mail", note, "mail"))
+            await ctx.compensate("release", do, "release")
+            if ending == "raise":
+                raise
+        await ctx.step("rebook", do, "rebook")
+
+    async with start(sqlite_url, handler, deadline=600 if trigger == "deadline" else None) as (harness, handle):
+        if trigger == "cancel":
+            await handle.cancel()
+        await harness.advance(hours=1)
+        state = "dead_lettered" if (trigger, ending) == ("deadline", "raise") else "canceled"
+        assert ((await handle.run()).state, done) == (state, ["book", "void", "mail", "release"])
+
+
+@aj.job("sagas:isolated_rollback", retry=ONCE, isolation="process")
+def isolated_rollback(ctx: aj.DurableContext, directory: str) -> None:
+    ctx.step_sync("charge", Path(directory, "charge").touch)
+    try:
+        ctx.step_sync("ship", Path(directory, "missing").rmdir)
+    except aj.StepFailed:
+        ctx.wait_for_sync("approved")
+        ctx.compensate_sync("refund", Path(directory, "refund").touch)
+        ctx.step_sync("mail", Path(directory, "mail").touch)
+        ctx.compensate_sync("release", Path(directory, "release").touch)
+        raise
+
+
+@pytest.mark.slow
+async def test_isolated_rollback_finishes_after_a_retry(sqlite_url: str, tmp_path: Path) -> None:
+    directory = tmp_path / "effects"
+    directory.mkdir()
+    async with aj.Runtime(store=sqlite_url, jobs=[isolated_rollback]) as runtime:
+        handle = await isolated_rollback.dispatch(str(directory))
+
+        async def is_waiting() -> bool:
+            return len(await runtime.runs.steps(handle.id)) == 3
+
+        await becomes(is_waiting)
+        await handle.cancel()
+        assert (await runtime.runs.wait(handle.id, TIMEOUT_SECONDS)).state == "dead_lettered"
+        await runtime.runs.retry(handle.id)
+        await runtime.runs.send(handle.id, "approved", None)
+        assert (await runtime.runs.wait(handle.id, TIMEOUT_SECONDS)).state == "canceled"
+    assert {path.name for path in directory.iterdir()} == {"charge", "refund", "mail", "release"}
+
+
+@pytest.mark.parametrize("way_out", ["retry", "force"])
+@pytest.mark.parametrize("operation", ["sleep", "message"])
+async def test_rollback_that_waits_first_is_a_dead_letter(every_url: str, operation: str, way_out: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        await ctx.step("charge", do, "charge")
+        try:
+            await ctx.step("book", do, "book", aj.Fail(SOLD_OUT))
+        except aj.StepFailed:
+            await (ctx.sleep("grace", 1200) if operation == "sleep" else ctx.wait_for("approved", timeout=1200))
+            await ctx.compensate("refund", do, "refund")
+            raise
+
+    async with start(every_url, handler) as (harness, handle):
+        for _ in range(2):  # Another cancellation must not run the block, which could be a fallback.
+            assert (await cancel(harness, handle), done) == ("dead_lettered", ["charge", "book"])
+            message = (await handle.run()).errors[-1].message
+            assert "runs retry" in message
+            assert "force=True" in message
+        await (harness.runtime.runs.retry(handle.id) if way_out == "retry" else handle.cancel(force=True))
+        await harness.advance(hours=1)
+        assert ((await handle.run()).state, "refund" in done) == ("canceled", way_out == "retry")
+
+
+@pytest.mark.parametrize("case", ["compensates", "waits outside", "has no completed step"])
+async def test_run_with_nothing_left_to_undo_is_canceled_after_a_failure(sqlite_url: str, case: str) -> None:
+    async def handler(ctx: aj.DurableContext) -> None:
+        if case != "has no completed step":
+            await ctx.step("charge", do, "charge")
+        try:
+            try:
+                await ctx.step("book", do, "book", aj.Fail(SOLD_OUT))
+            except aj.StepFailed:
+                if case != "waits outside":
+                    await ctx.wait_for("approved")
+            await ctx.wait_for("paid")
+        except aj.RunCanceled:
+            if case == "compensates":
+                await ctx.compensate("refund", do, "refund")
+            raise
+
+    async with start(sqlite_url, handler) as (harness, handle):
+        assert (await cancel(harness, handle), "refund" in done) == ("canceled", case == "compensates")
 
 
 @pytest.mark.parametrize("after", ["except", "step", "gather"])
