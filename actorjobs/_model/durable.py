@@ -77,11 +77,14 @@ class Role(StrEnum):
             steps, so a retry may never reach it.
         REJECTED: The entry would end a retry too. It is a step with an unusable result,
             such as an agent's invalid output, or a compensation that the handler bypassed.
+        UNHANDLED: A cancellation interrupted the handling of the entry's failure, and no
+            compensation followed. A retry lets that `except` or `finally` block finish.
     """
 
     RAISED = "raised"
     AFTER_FAILURE = "after_failure"
     REJECTED = "rejected"
+    UNHANDLED = "unhandled"
 
 
 class MessageState(StrEnum):
