@@ -534,7 +534,7 @@ async def test_run_with_a_journal_is_not_replaced(every_url: str) -> None:
         await ctx.sleep("pause", DAY)
         return await ctx.step("ship", do, text)
 
-    rules = aj.Unique(("doc",), while_="queued", on_conflict="replace"), aj.Unique(("doc",), on_conflict="replace")
+    rules = aj.Unique(("doc",), on_conflict="replace"), aj.Unique(("doc",), while_="active", on_conflict="replace")
     for rule, expected in zip(rules, (["1", "1", "2", "2"], ["1", "1"]), strict=True):
         done.clear()
         job = define(handler, unique=rule, limits=aj.Ordered(by="doc"))

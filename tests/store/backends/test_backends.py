@@ -44,6 +44,8 @@ ALLOWED = {
     # An actor can hold a connection of any driver, whichever database the store uses.
     "_jobs/handler/transactions.py": {"aiosqlite", "asyncmy", "asyncpg", "psycopg", "sqlite3"},
     "_engine/rollback.py": {"sqlite3"},
+    # Loading the settings must not import the store, but a project's file is relative to the project.
+    "_support/project.py": {"sqlite"},
     # Django's settings hold a path for this vendor, and a host and a user for all others.
     "integrations/django/_database.py": {"postgresql", "sqlite"},
 }

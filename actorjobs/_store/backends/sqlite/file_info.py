@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import os
 import shutil
-import sqlite3
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from sqlalchemy import Connection, text
 
-from actorjobs._store.backends.sqlite.checkpoints import has_checkpoint_race, is_shared
 from actorjobs._store.backends.sqlite.urls import database_path
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.diagnostics import FileInfo
@@ -29,6 +27,10 @@ async def read_file_info(database: Database) -> FileInfo | None:
 
 
 def _inspect_file(connection: Connection, name: str) -> FileInfo:
+    import sqlite3  # A process with another database must not load this driver.
+
+    from actorjobs._store.backends.sqlite.checkpoints import has_checkpoint_race, is_shared
+
     path = Path(name).absolute()
     kind = file_system(path.parent)
     raw: Any = connection.connection.driver_connection
