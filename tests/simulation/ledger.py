@@ -165,11 +165,12 @@ class Ledger:
         key = request.kind, request.account
         return [other for other in self.requests.values() if (other.kind, other.account) == key]
 
-    def served_with(self, request: Request) -> list[Request]:
-        """Return the requests that rely on this one's run, including itself."""
+    def served_with(self, request: Request, run_id: str | None = None) -> list[Request]:
+        """Return the requests that rely on this one's run, or on its replay `run_id`, including itself."""
         if request.kind not in UNIQUE:
             return [request]
-        return [peer for peer in self.peers(request) if peer.run_id == request.run_id]
+        run_ids = {request.run_id, run_id or request.run_id}
+        return [peer for peer in self.peers(request) if peer.run_id in run_ids]
 
     def doubt(self, host: Host) -> None:
         """Mark the calls whose answers a failing worker may not have recorded."""
