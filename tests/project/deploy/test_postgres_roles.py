@@ -222,7 +222,11 @@ async def test_client_role_cannot_start_a_worker(database: Database) -> None:
 
 
 async def test_client_replaces_a_unique_run_that_has_failed(database: Database) -> None:
-    @aj.job("roles:latest", unique=aj.Unique(by=["account"], on_conflict="replace"), retry=aj.Retry(2, aj.Fixed(3600)))
+    @aj.job(
+        "roles:latest",
+        unique=aj.Unique(by=["account"], while_="active", on_conflict="replace"),
+        retry=aj.Retry(2, aj.Fixed(3600)),
+    )
     async def latest(account: int, text: str) -> None:
         raise RuntimeError(text)
 
