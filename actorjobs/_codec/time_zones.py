@@ -138,6 +138,6 @@ def _convert_items(collection: Any, written: list[Any], path: Path, convert: _Co
         return collection
     items = [changes.get(id(item), item) for item in collection]
     kind: Any = collection.__class__
-    if issubclass(kind, deque):
+    if deque in kind.__mro__:
         return kind(items, collection.maxlen)
     return getattr(kind, "_make", kind)(items)  # A named tuple takes its items as separate arguments.

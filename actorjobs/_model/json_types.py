@@ -13,7 +13,7 @@ from pydantic import PydanticUserError, TypeAdapter, ValidationError
 from pydantic_core import PydanticOmit
 
 _ANY = "any"
-_KINDS = {bool: "boolean", int: "integer", float: "number"}
+_KINDS: dict[type, str] = {bool: "boolean", int: "integer", float: "number"}
 _FORMATS: dict[str, type] = {"date-time": datetime, "date": datetime, "time": time, "duration": timedelta, "uuid": UUID}
 """The type that parses each string format of JSON Schema."""
 _MARKER = "?"

@@ -130,7 +130,8 @@ class HandlerWaits(Repository):
     @reads
     def _find_stale(self, connection: Connection) -> list[HandlerWait]:
         stale: list[HandlerWait] = []
-        for *key, namespace, state, attempt in connection.execute(_RECORDED_WITH_RUNS).all():
+        rows: Sequence[Any] = connection.execute(_RECORDED_WITH_RUNS).all()
+        for *key, namespace, state, attempt in rows:
             wait = _WaitKey(*key).to_wait()
             if namespace == self._context.namespace and (state, attempt) != (RunState.RUNNING, wait.attempt):
                 stale.append(wait)
@@ -209,7 +210,7 @@ class _GraphReader:
         for page in batched(sorted(ids), MAX_LIST_SIZE):
             for row in self._connection.execute(_RUNS, {"ids": page}).all():
                 run = _Run._make(row)
-                is_corrupt = not isinstance(run.available_at, datetime)
+                is_corrupt = not isinstance(run.available_at, datetime)  # pyright: ignore[reportUnnecessaryIsInstance]
                 if run.namespace == self._context.namespace and not is_corrupt:
                     self._runs[run.id] = run
 

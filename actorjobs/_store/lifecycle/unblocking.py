@@ -699,7 +699,7 @@ def _merge_payloads(context: StoreContext, connection: Connection, run_ids: Sequ
     inputs = _Inputs(merged={}, corrupt=set(), undecryptable=set(), rejected={})
     if not run_ids:
         return inputs
-    owners = dict.fromkeys(("payload", "unset_fields"), "dependent_id")
+    owners: dict[str, str] = dict.fromkeys(("payload", "unset_fields"), "dependent_id")
     owners |= dict.fromkeys(("result", "result_details"), "depends_on_id")
     for link in _Link.read_all(context.fetch_all(connection, _LINKS, {"ids": run_ids}, owners=owners)):
         receivers = [] if link.input_fields is None else [link.job]

@@ -61,7 +61,7 @@ class PoolLoans:
 
     def forget(self) -> None:
         """Drop the results of earlier reads."""
-        self._depths = Counter()
+        self._depths = Counter[str]()
         self._due = {}
 
     def learn(self, graph: WaitGraph) -> None:
