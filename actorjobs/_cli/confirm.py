@@ -36,13 +36,13 @@ async def change(runtime: Runtime, action: str, selection: Selection, as_json: b
         return
     if isinstance(changed, Replay):
         changed = RunChange(await changed.handle.run(), notes=changed.notes)
-    run, children, notes = changed
+    run, children, notes, summary = changed
     may_compensate = _allows_compensation(action, options) and bool(await runtime.runs.steps(run.id))
     [run] = (await get_admin(runtime).reports.redactors()).redact_runs([run])
     _print_change(action, run, as_json, may_compensate=may_compensate)
     if children and not as_json:
         print_line(f"Also retried {plural(len(children), 'child run')} that made it fail.")
-    print_notes(notes)
+    print_notes([*summary, *notes])
 
 
 async def _change_many(

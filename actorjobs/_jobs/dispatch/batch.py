@@ -235,9 +235,7 @@ class Batch:
         return envelope.model_copy(update={"batch": self.id, "tenant": tenant, "added_by": added_by})
 
     def _adopt_chain(self, chain: Chain[Any]) -> list[Envelope]:
-        # The store forgets a dependency once it is met, so the earlier links must be marked.
-        *earlier, last = map(self._adopt, chain._envelopes)
-        return [*(link.model_copy(update={"is_intermediate": True}) for link in earlier), last]
+        return [self._adopt(link) for link in chain._envelopes]
 
     async def dispatch_many(self, envelopes: Sequence[Envelope]) -> list[RunHandle[Any]]:
         """Add several runs to the batch atomically.

@@ -46,6 +46,7 @@ from actorjobs._store.dependencies.graph import (
     find_failed_dependencies,
     upstream_runs,
 )
+from actorjobs._store.dependencies.links import OtherLinks, find_canceled_links, find_continuing_links, find_other_links
 from actorjobs._store.dependencies.successors import follow_successors, redirect_dependents, substitute
 from actorjobs._store.durable.inbox import adopt_messages, move_messages
 from actorjobs._store.durable.wakeups import signal_waits
@@ -356,6 +357,21 @@ class DependencyStore(Repository):
         return find_current_link(connection, run_id if holder is None else holder.id)
 
     @reads
+    def find_other_links(self, connection: Connection, run_id: str) -> OtherLinks:
+        """Return the links that a cancellation of this run reaches or spares."""
+        return find_other_links(connection, run_id)
+
+    @reads
+    def find_continuing_links(self, connection: Connection, run_ids: Sequence[str]) -> Mapping[str, str]:
+        """Return the previous link of each of these runs, if it can still be performed."""
+        return find_continuing_links(connection, run_ids)
+
+    @reads
+    def find_canceled_links(self, connection: Connection, run_id: str) -> Sequence[str]:
+        """Return the links that a recovery of this run restores, earliest first."""
+        return find_canceled_links(connection, run_id)
+
+    @reads
     def list_stuck(self, connection: Connection, limit: int) -> Sequence[Dependency]:
         """Return the dependencies in which a dead-lettered run blocks another run."""
         in_namespace = upstream_runs.c.namespace == self._context.namespace
@@ -590,6 +606,7 @@ def _start_unique(
             continue
         dispatch.row["input_from"] = input_from
         dispatch.row["batch"] = run.batch
+        dispatch.row["is_intermediate"] = run.is_intermediate
         new.append(dispatch)
         if dispatch.envelope.run_at is not None:
             deferred_at[run.id] = run.inserted_at

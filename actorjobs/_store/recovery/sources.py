@@ -1,9 +1,9 @@
 """Track the source of each cancellation, so that a recovery undoes only its own cancellations.
 
-`canceled_with` holds the ID of the dependency, the batch, or the parent that a cancellation
-came from. The members of a nested batch record the batch that the caller has named. A handler
-that cancels its own child counts as that child's parent. The column is null if the run was
-canceled directly, and then only an override restores it.
+`canceled_with` holds the ID of the dependency, the later chain link, the batch, or the parent that
+a cancellation came from. The members of a nested batch record the batch that the caller has
+named. A handler that cancels its own child counts as that child's parent. The column is null if
+the run was canceled directly, and then only an override restores it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Origin(NamedTuple):
     """The origin of a request to cancel runs."""
 
     canceled_with: str | None = None
-    """The ID of the batch or the dependency that is being canceled."""
+    """The ID of the batch, the dependency, or the later chain link that is being canceled."""
     with_parent: bool = False
     """Whether the request reaches the runs through their parents."""
     handler_id: str | None = None

@@ -154,7 +154,7 @@ class Writer:
         batch = self._open_batch(batch_index)
         first = self.reference.add(Run(label=f"{label}1", is_bad=bad > 3, at=self.reference.now), batch)
         after = f"{label}1+" if second == "follow" else f"{label}2"
-        run = Run(label=after, kind=second, after=[first], key=f"{label}1")
+        run = Run(label=after, kind=second, after=[first], previous_link=first, key=f"{label}1")
         self.runs[label] = self.reference.add(run, batch)
         args = f'"{label}1", bad=True' if bad > 3 else f'"{label}1"'
         then = "follow.step(size=800)" if second == "follow" else f'work.step("{label}2", bad=False)'
@@ -270,7 +270,7 @@ class Writer:
         name = self._pick_run(which, "due", "blocked", "failed")
         if name is None:
             return None
-        self.reference.cancel(self.runs[name])
+        self.reference.cancel_by_id(self.runs[name])
         return f"await {name}.cancel()"
 
     def _cancel_batch(self, which: int, *_: int) -> str | None:

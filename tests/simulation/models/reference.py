@@ -33,6 +33,7 @@ class Run:
     at: float = 0.0
     expires: float | None = None
     after: Sequence[Run | Batch] = ()
+    previous_link: Run | None = None
     key: str = "k"
     tenant: str | None = None
     successor: Run | None = None
@@ -150,6 +151,12 @@ class Reference:
         for other in self.runs:
             if other.state == "blocked" and run in (item.last for item in other.after if isinstance(item, Run)):
                 self.cancel(other, run)
+
+    def cancel_by_id(self, run: Run) -> None:
+        """Cancel a run with the link before it, which no other run can refer to."""
+        self.cancel(run)
+        if run.previous_link is not None and run.previous_link.last.state in ("due", "failed"):
+            self.cancel(run.previous_link.last, run)
 
     def cancel_batch(self, batch: Batch) -> None:
         if not batch.is_finished:

@@ -36,6 +36,8 @@ class Application:
     """Further commands of the operator, which can each be accepted once."""
     batches: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """The items that canceling each batch withdraws, which excludes adopted members."""
+    previous_links: Mapping[str, str] = field(default_factory=dict)
+    """The item before each chain link, which canceling the link by ID withdraws too."""
     members: Sequence[str] = ()
     """The items without which a batch can't succeed, apart from callbacks."""
     late_after: Sequence[str] = ()
@@ -293,7 +295,9 @@ CORE_APPLICATIONS = {
     "saga_compensated": build_saga(refunds_failure=True, refund="deposit/ok"),
     "saga_compensating": build_saga(refunds_failure=True, refund="deposit"),
     "saga_half_finished": build_saga(refunds_failure=False, refund="deposit"),
-    "chain": Application(jobs=[jobs.charge, jobs.then], setup=[start_chain], owed={"a": [], "b": ["a"]}),
+    "chain": Application(
+        jobs=[jobs.charge, jobs.then], setup=[start_chain], owed={"a": [], "b": ["a"]}, previous_links={"b": "a"}
+    ),
     "batch": Application(
         jobs=BATCH_JOBS,
         setup=[partial(start_batch, ["a", "b"])],

@@ -113,10 +113,13 @@ class Operator:
     async def _recover(self, verb: str, run: Run, world: World, **options: Any) -> None:
         await getattr(world.runtime.runs, verb)(run.id, **options)
         self._record_recovery(world, run.item)
+        if previous := self._application.previous_links.get(run.item):
+            self._check_restored_link(world, previous)
 
     async def _cancel(self, run: Run, world: World, *, children: bool = False, force: bool = False) -> None:
         await world.runtime.runs.cancel(run.id, children=children, force=force)
         self._record_cancellations(world, [run], children=children)
+        self._record_previous_link(world, run)
         world.facts.has_forced |= force and run.job == "saga"
 
     async def _delete(self, run: Run, world: World) -> None:
@@ -178,6 +181,20 @@ class Operator:
                 if is_included or (is_open and run.job in DURABLE_JOBS and child.state == "dead_lettered"):
                     facts.canceled.setdefault(child.item, (child.item, run.item))
                     facts.withdrawn.add(child.item)
+
+    def _record_previous_link(self, world: World, run: Run) -> None:
+        item = self._application.previous_links.get(run.item)
+        if item is None or (run.state == "canceled" and run.is_superseded):
+            return
+        for link in self._select({"item": item, "is_superseded": False}):
+            if link.state not in ("succeeded", "canceled"):
+                world.facts.canceled[item] = (item, run.item)
+                world.facts.withdrawn.add(item)
+
+    def _check_restored_link(self, world: World, item: str) -> None:
+        """Require that a link is no longer canceled, unless it was canceled separately."""
+        states = [run.state for run in read_runs(world) if run.item == item and not run.is_superseded]
+        world.require("canceled" not in states or item in world.facts.canceled, "left a link canceled")
 
     def _record_deletions(self, world: World) -> None:
         kept = {run.id for run in read_runs(world)}

@@ -1,0 +1,92 @@
+"""Decide which other links of a chain a cancellation or a recovery reaches."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import takewhile
+from typing import NamedTuple
+
+from actorjobs._admin.retries import select_allowed
+from actorjobs._engine.services import Services
+from actorjobs._jobs.handler.context import running_context
+from actorjobs._model.run import BLOCKED_UNTIL, Run, RunState
+from actorjobs.errors import PolicyDenied, RunStateConflict
+
+_MAX_NAMED_LINKS = 10
+
+
+class Reach(NamedTuple):
+    """The other links that the cancellation of a run reaches.
+
+    Attributes:
+        earlier_ids: The links to cancel with the run.
+        summary: A sentence that names those links and the later links, if there are any.
+        notes: Warnings about the earlier links that continue.
+    """
+
+    earlier_ids: Sequence[str] = ()
+    summary: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+
+
+class Chains:
+    """The rules that let any link of a chain stand for the links before it."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+        self._store = services.store
+
+    async def find_reach(self, run: Run) -> Reach:
+        """Return the effect of a run's cancellation on its chain, without changing anything."""
+        if run.replayed_as is not None or run.state is RunState.SUCCEEDED:
+            return Reach()
+        links = await self._store.dependencies.find_other_links(run.id)
+        handler = running_context()
+        own_id = None if handler is None else handler.run_id
+        # A link may end its chain and still finish.
+        wanted_ids = list(takewhile(lambda link_id: link_id != own_id, links.earlier))
+        allowed_ids = set(await select_allowed(self._services, "cancel", wanted_ids))
+        earlier_ids = list(takewhile(allowed_ids.__contains__, wanted_ids))
+        notes: list[str] = []
+        if earlier_ids != wanted_ids:
+            notes.append("The cancellation spares an earlier link of the chain, which you may not cancel.")
+        if links.shared:
+            names = await self._name_links(links.shared)
+            notes.append(
+                f"The cancellation spares an earlier link of the chain, which another run or caller needs: {names}."
+            )
+        reached_ids = [*reversed(earlier_ids), *links.later]
+        if not reached_ids:
+            return Reach(notes=tuple(notes))
+        summary = f"The cancellation also applies to the rest of the chain: {await self._name_links(reached_ids)}."
+        return Reach(earlier_ids, (summary,), tuple(notes))
+
+    async def _name_links(self, run_ids: Sequence[str]) -> str:
+        """Name the first few runs that the caller may read, and count the others."""
+        readable_ids = await select_allowed(self._services, "read", run_ids[:_MAX_NAMED_LINKS])
+        jobs = {run.id: run.job for run in await self._store.runs.get_existing(readable_ids, omit_large=True)}
+        names = [f"run {run_id} of {jobs[run_id]}" for run_id in readable_ids if run_id in jobs]
+        if unnamed := len(run_ids) - len(names):
+            names.append(f"{unnamed} not shown")
+        return ", ".join(names)
+
+    async def list_canceled_links(self, run: Run) -> Sequence[Run]:
+        """Return the links to restore before a run, which would otherwise be canceled again, earliest first.
+
+        Raises:
+            PolicyDenied: The caller may not retry one of the links.
+            RunStateConflict: One of the links has yet to stop.
+        """
+        if run.state is not RunState.CANCELED or run.replayed_as is not None or run.available_at < BLOCKED_UNTIL:
+            return ()
+        link_ids = await self._store.dependencies.find_canceled_links(run.id)
+        if len(await select_allowed(self._services, "retry", link_ids)) < len(link_ids):
+            raise PolicyDenied(f"Run {run.id} was canceled with an earlier link of its chain, which you may not retry.")
+        links = {link.id: link for link in await self._store.runs.get_existing(link_ids, omit_large=True)}
+        for link in links.values():
+            if link.finished_at is None:
+                raise RunStateConflict(
+                    f"Run {run.id} cannot be restored yet, because an earlier link of its chain, run {link.id}, "
+                    "is still being canceled. Try again when that link has finished."
+                )
+        return [links[link_id] for link_id in link_ids if link_id in links]

@@ -1,0 +1,172 @@
+"""Find the links of a chain that a cancellation reaches, and those that a recovery restores.
+
+A chain has no row of its own. Each link before the last has `is_intermediate`, which tells it
+from a run that was passed to `after=`. A canceled link keeps its dependency rows, and records
+the later link that the caller named in `canceled_with`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from sqlalchemy import Connection, and_, select
+
+from actorjobs._model.run import RunState
+from actorjobs._store.dependencies.graph import IS_BLOCKED, is_awaited, select_dependents
+from actorjobs._store.schema.bulk import fetch_among, update_all
+from actorjobs._store.schema.columns import among, is_found
+from actorjobs._store.schema.tables import dependencies, runs
+from actorjobs._store.schema.typed_row import TypedRow
+from actorjobs._store.sql.new_rows import NewRow
+from actorjobs._store.sql.run_types import RunId, RunStatus
+
+
+@dataclass(frozen=True)
+class _Link(RunStatus):
+    """A link before the last, with a run that waits for it."""
+
+    dependent_id: str
+    canceled_with: str | None
+    is_shared: bool | None
+    has_cancel_request: bool
+    has_waiter: bool
+    has_other_dependent: bool
+
+    @property
+    def is_cancelable(self) -> bool:
+        return self.is_dead_letter or not self.is_finished
+
+    @property
+    def is_needed_by_others(self) -> bool:
+        return bool(self.is_shared or self.has_waiter or self.has_other_dependent)
+
+
+@dataclass(frozen=True)
+class _Dependent(TypedRow):
+    id: str | None
+    depth: int
+
+
+@dataclass(frozen=True)
+class _Joined(RunId):
+    batch: str | None
+    parent: str | None
+
+
+_edges = dependencies.alias("other_edges")
+_others = runs.alias("other_dependents")
+_OTHER_DEPENDENTS = (
+    select(_edges.c.dependent_id)
+    .outerjoin(_others, _others.c.id == _edges.c.dependent_id)  # A batch that has adopted the link has no run.
+    .where(_edges.c.depends_on_id == runs.c.id, _edges.c.dependent_id != dependencies.c.dependent_id)
+    .where(_others.c.finished_at.is_(None))
+    .correlate(runs, dependencies)
+)
+_LINKS = (
+    _Link.select(
+        runs,
+        dependent_id=dependencies.c.dependent_id,
+        has_cancel_request=runs.c.cancel_requested_at.is_not(None),
+        has_waiter=is_awaited(runs.c.id),
+        has_other_dependent=is_found(_OTHER_DEPENDENTS),
+    )
+    .join_from(dependencies, runs, runs.c.id == dependencies.c.depends_on_id)
+    .where(runs.c.is_intermediate.is_not(None))
+)
+_LATER_RUNS = (
+    select_dependents(_Dependent, and_(*IS_BLOCKED))
+    .where(is_found(select(_others.c.id).where(among(_others.c.id), _others.c.is_intermediate.is_not(None))))
+    .order_by("depth")
+)
+_CANCELED_DEPENDENTS = select_dependents(_Dependent, runs.c.state == RunState.CANCELED.value)
+_JOINED = (
+    _Joined.select(runs).where(runs.c.is_intermediate.is_not(None), runs.c.is_shared.is_(None)).order_by(runs.c.id)
+)
+
+
+class OtherLinks(NamedTuple):
+    """The IDs of the runs around a chain link that is about to be canceled, nearest first."""
+
+    earlier: Sequence[str]
+    """The unfinished links and dead letters that nothing else needs."""
+    shared: Sequence[str]
+    """The links at which the search has stopped, because another run or caller needs them."""
+    later: Sequence[str]
+    """The runs that wait for the link, unless it is the last."""
+
+
+def _fetch_previous(connection: Connection, run_ids: Iterable[str]) -> list[_Link]:
+    return _Link.read_all(fetch_among(connection, _LINKS, dependencies.c.dependent_id, run_ids))
+
+
+def find_other_links(connection: Connection, run_id: str) -> OtherLinks:
+    """Follow a run's chain in both directions."""
+    path = [run_id]
+    shared: list[str] = []
+    for dependent_id in path:
+        for link in _fetch_previous(connection, [dependent_id]):
+            if not link.is_cancelable or link.id in path:  # Corrupt rows can form a cycle.
+                continue
+            if link.is_needed_by_others:
+                shared.append(link.id)
+            else:
+                path.append(link.id)
+    later = _Dependent.read_all(connection.execute(_LATER_RUNS, {"ids": [run_id]}).mappings())
+    return OtherLinks(path[1:], shared, list(dict.fromkeys(run.id for run in later if run.id)))
+
+
+def find_continuing_links(connection: Connection, run_ids: Iterable[str]) -> dict[str, str]:
+    """Return the previous link of each of these runs, if it can still be performed."""
+    links = _fetch_previous(connection, run_ids)
+    return {link.dependent_id: link.id for link in links if link.is_cancelable and not link.has_cancel_request}
+
+
+def find_canceled_links(connection: Connection, run_id: str) -> Sequence[str]:
+    """Return the links before a run that were canceled through a later link, or are being canceled, earliest first."""
+    path = [run_id]
+    canceled: list[str] = []
+    for dependent_id in path:
+        for link in _fetch_previous(connection, [dependent_id]):
+            if link.id in path:  # Corrupt rows can form a cycle.
+                continue
+            is_canceled = link.state == RunState.CANCELED or (link.has_cancel_request and not link.is_finished)
+            if is_canceled and _has_later_source(connection, link, run_id):
+                canceled.append(link.id)
+                path.append(link.id)
+            elif not link.is_finished:  # An interrupted recovery continues.
+                path.append(link.id)
+    return canceled[::-1]
+
+
+def _has_later_source(connection: Connection, link: _Link, run_id: str) -> bool:
+    """Return `True` if a link was canceled through this run, or through another chain that shares the link."""
+    if link.canceled_with in (None, run_id):
+        return link.canceled_with is not None
+    dependents = _Dependent.read_all(connection.execute(_CANCELED_DEPENDENTS, {"ids": [link.id]}).mappings())
+    return any(run.id == link.canceled_with for run in dependents)
+
+
+def protect_joined_links(connection: Connection, joins: Iterable[tuple[str, NewRow]], *, waits: bool = True) -> None:
+    """Keep their chains from canceling the links that have absorbed these dispatches, given with the links' IDs.
+
+    A dispatch that is itself an earlier link needs no protection, because its next link
+    depends on the run. Unless `waits` is set, a link that is locked stays unprotected.
+    """
+    wanted = [(run_id, row) for run_id, row in joins if not row["is_intermediate"]]
+    if not wanted:
+        return
+    query = _JOINED.with_for_update(skip_locked=not waits)
+    rows = fetch_among(connection, query, runs.c.id, {run_id for run_id, _ in wanted})
+    links = {link.id: link for link in _Joined.read_all(rows)}
+    shared_ids = {run_id for run_id, row in wanted if run_id in links and not _has_same_owner(links[run_id], row)}
+    update_all(connection, shared_ids, is_shared=True)
+    # The common batch or parent must still be able to cancel these runs, which `is_shared` would prevent.
+    update_all(connection, links.keys() - shared_ids, is_intermediate=None)
+
+
+def _has_same_owner(link: _Joined, new: NewRow) -> bool:
+    if link.batch is not None or new["batch"] is not None:
+        return link.batch == new["batch"]
+    return link.parent is not None and link.parent == new["parent"]
