@@ -9,6 +9,7 @@ from typing import NamedTuple
 from actorjobs._admin.retries import select_allowed
 from actorjobs._engine.services import Services
 from actorjobs._jobs.handler.context import running_context
+from actorjobs._model.lifecycle import REOPENABLE
 from actorjobs._model.run import BLOCKED_UNTIL, Run, RunState
 from actorjobs.errors import PolicyDenied, RunStateConflict
 
@@ -77,7 +78,7 @@ class Chains:
             PolicyDenied: The caller may not retry one of the links.
             RunStateConflict: One of the links has yet to stop.
         """
-        if run.state is not RunState.CANCELED or run.replayed_as is not None or run.available_at < BLOCKED_UNTIL:
+        if run.state not in REOPENABLE or run.replayed_as is not None or run.available_at < BLOCKED_UNTIL:
             return ()
         link_ids = await self._store.dependencies.find_canceled_links(run.id)
         if len(await select_allowed(self._services, "retry", link_ids)) < len(link_ids):
