@@ -93,11 +93,13 @@ class RunChange(NamedTuple):
         run: The run after the change.
         children: The children that a retry has included.
         notes: Warnings for the operator, as in `BulkResult`.
+        summary: Sentences that name the other chain links that have changed. They are not logged.
     """
 
     run: Run
     children: Sequence[Run] = ()
     notes: tuple[str, ...] = ()
+    summary: tuple[str, ...] = ()
 
 
 class BulkOptions(Criteria, total=False):

@@ -6,7 +6,7 @@ compares the two. A double never repeats a run, so only the store implements rec
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from contextvars import ContextVar
 from dataclasses import fields, replace
@@ -146,6 +146,7 @@ class MemoryRuns:
 
     def __init__(self) -> None:
         self._runs: dict[str, MemoryRun] = {}
+        self._joined_ids: set[str] = set()
         self._blocked: dict[str, MemoryRun] = {}
 
     def __getitem__(self, run_id: str) -> MemoryRun:
@@ -179,6 +180,9 @@ class MemoryRuns:
             for _, error in find_foreign_links(envelopes, results, (), self._read_key):
                 raise error
             undo.pop_all()
+        for envelope, accepted in zip(envelopes, results, strict=True):
+            if accepted.existing and not envelope.is_intermediate:
+                self._joined_ids.add(accepted.run_id)
         return results
 
     def _read_key(self, run_id: str) -> str | None:
@@ -329,13 +333,24 @@ class MemoryRuns:
     ) -> Run:
         describe_override(force=force)
         named = self[run_id]
-        descendants = self._find_descendants(named) if children else []
+        targets = [named, *self._find_earlier_links(named)]
+        descendants = [child for target in targets for child in self._find_descendants(target)] if children else []
         has_work = any(child.run.state in CANCELABLE for child in descendants)
         if has_work and any(child.envelope.unique is not None for child in descendants):
             raise NeedsHarness("canceling a unique child with its parent")
-        for target in (named, *descendants):
+        for target in (*targets, *descendants):
             self._cancel(target, reason, force=force)
         return named.run
+
+    def _find_earlier_links(self, later: MemoryRun) -> Iterator[MemoryRun]:
+        """Yield the links before a run in its chain that no other run or caller needs."""
+        for link in (self[after.id] for after in later.envelope.after):
+            if not link.envelope.is_intermediate or link.run.state not in CANCELABLE or link.run.id in self._joined_ids:
+                continue
+            others = (other for other in self._blocked.values() if other is not later and other.run.is_blocked)
+            if not any(after.id == link.run.id for other in others for after in other.envelope.after):
+                yield link
+                yield from self._find_earlier_links(link)
 
     def _find_descendants(self, ancestor: MemoryRun) -> list[MemoryRun]:
         descendants: dict[str, MemoryRun] = {}

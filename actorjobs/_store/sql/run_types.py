@@ -93,6 +93,7 @@ class KeyedRun(RunStatus):
     idempotency_key: str | None
     unique_digest: str | None
     batch: str | None
+    is_intermediate: bool | None
     inserted_at: datetime
     insert_seq: int
     expires_at: datetime | None
