@@ -64,6 +64,7 @@ from actorjobs.web._pages import (
     queues,
     runs,
     schedules,
+    tenants,
     workers,
 )
 from actorjobs.web._render import formatting
@@ -111,6 +112,8 @@ PAGES: Final[Mapping[str, tuple[Handler, Sequence[str]]]] = {
     "/queues/{name}/{action}": (queues.update_queue, ["POST"]),
     "/limits": (limits.list_limits, ["GET"]),
     "/limits/set": (limits.update_limit, ["POST"]),
+    "/tenants": (tenants.list_tenants, ["GET"]),
+    "/tenants/{action}": (tenants.update_tenant, ["POST"]),
     "/workers": (workers.list_workers, ["GET"]),
     "/jobs": (jobs.list_jobs, ["GET"]),
     "/jobs/{name:path}": (jobs.show_job, ["GET", "POST"]),

@@ -1,4 +1,4 @@
-"""`actorjobs tenants`: pause, limit, cancel, export and purge a tenant's runs."""
+"""`actorjobs tenants`: list tenants, and pause, limit, cancel, export and purge a tenant's runs."""
 
 from __future__ import annotations
 
@@ -9,10 +9,13 @@ from typing import Annotated
 import typer
 
 from actorjobs._admin.bulk import BulkResult
+from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._admin.limits import Limits
+from actorjobs._admin.operators.tenant_list import MAX_PAGE_SIZE, PAGE_SIZE, TenantInfo
 from actorjobs._admin.operators.tenants import TenantData
 from actorjobs._cli.confirm import change, confirm, print_notes, report_result, show_progress
 from actorjobs._cli.connection import JsonOption, Yes, with_client, with_creating_client
+from actorjobs._cli.fitted_table import Column, print_list
 from actorjobs._cli.manage.limits import Concurrency, Rate, Reason, parse_limit, print_limits
 from actorjobs._cli.output import print_error, print_json, print_result
 from actorjobs._cli.selection import Selection
@@ -27,6 +30,41 @@ app = typer.Typer(no_args_is_help=True)
 
 Name = Annotated[str, typer.Argument(metavar="TENANT", help="The name of the tenant.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Show the affected runs without changing anything.")]
+
+_COLUMNS = (
+    Column("tenant"),  # Operators copy it into other commands, so it is never truncated.
+    Column("oldest wait"),
+    Column("ready"),
+    Column("running"),
+    Column("scheduled"),
+    Column("paused"),
+    Column("cap", rank=1),
+    Column("reason", min_width=12, rank=2),
+)
+
+
+@app.command("list")
+@with_client
+async def list_tenants(
+    runtime: Runtime,
+    limit: Annotated[int, typer.Option(min=1, max=MAX_PAGE_SIZE, help="Show at most this many tenants.")] = PAGE_SIZE,
+    offset: Annotated[int, typer.Option(min=0, help="Skip this many tenants.")] = 0,
+    as_json: JsonOption = False,
+) -> None:
+    """List the tenants that have unfinished runs, a pause or a cap, starting with the oldest wait.
+
+    A waiting run is "ready" once it is due, and "scheduled" until then.
+    """
+    page = await get_admin(runtime).tenants.list_page(limit=limit, offset=offset)
+    print_list(page.tenants, _COLUMNS, _format_row, as_json)
+    if page.next_offset is not None:
+        print_error(f"There are more tenants. To see them, pass --offset {page.next_offset}.")
+
+
+def _format_row(tenant: TenantInfo) -> tuple[object, ...]:
+    oldest_wait = format_duration(tenant.oldest_age) if tenant.ready else ""
+    paused = "yes" if tenant.is_paused else ""
+    return tenant.name, oldest_wait, tenant.ready, tenant.running, tenant.scheduled, paused, tenant.cap, tenant.reason
 
 
 @app.command()

@@ -17,6 +17,7 @@ from starlette.responses import Response
 from actorjobs._admin.bulk import MAX_REPORTED_FAILURES
 from actorjobs._admin.filters import MIN_RATE
 from actorjobs._admin.operators.dispatch import with_request_digest
+from actorjobs._admin.operators.tenant_list import PAGE_SIZE, TenantPage
 from actorjobs._admin.runs import MAX_PAGE_SIZE
 from actorjobs._model.logs import LogLine
 from actorjobs._model.run import HistoryEntry, Run
@@ -438,6 +439,15 @@ async def update_limit(ctx: RequestContext) -> Any:
     return await set_limit(ctx, **body.model_dump())
 
 
+async def list_tenants(ctx: RequestContext) -> Any:
+    """List the tenants that have unfinished runs, a pause or a cap, starting with the oldest wait.
+
+    The counts are cached. Pass the returned `next_offset` as `offset` to get the next page.
+    """
+    limit = parse_int(ctx.query("limit", str(PAGE_SIZE)))
+    return await ctx.data.tenants(limit=limit, offset=parse_int(ctx.query("offset", "0")))
+
+
 async def list_schedules(ctx: RequestContext) -> Any:
     """List schedules.
 
@@ -471,6 +481,10 @@ _PAGE_QUERY: Final = {
     "limit": ("integer", "The page size, from 1 to 1,000. The default is 50."),
     "cursor": ("string", "The cursor that the previous page returned."),
 }
+_TENANTS_QUERY: Final = {
+    "limit": ("integer", "The page size, from 1 to 10,000. The default is 50."),
+    "offset": ("integer", "The number of tenants to skip."),
+}
 _LOGS_QUERY = {"attempt": ("integer", "The number of a single attempt. By default, all attempts are included.")}
 ENDPOINTS: Final[Sequence[Endpoint]] = (
     Endpoint("GET", "/runs", list_runs, RunList, query=_SEARCH_QUERY | _PAGE_QUERY),
@@ -490,6 +504,7 @@ ENDPOINTS: Final[Sequence[Endpoint]] = (
     Endpoint("PATCH", "/queues/{name}", update_queue, QueueInfo, body=QueueSettings),
     Endpoint("GET", "/limits", list_limits, list[LimitUsage]),
     Endpoint("PUT", "/limits", update_limit, LimitUsage, body=LimitSettings),
+    Endpoint("GET", "/tenants", list_tenants, TenantPage, query=_TENANTS_QUERY),
     Endpoint("GET", "/schedules", list_schedules, list[ScheduleInfo]),
     Endpoint("DELETE", "/schedules/{name}", delete_schedule, None),
     Endpoint("GET", "/errors", list_error_groups, list[ErrorGroup]),

@@ -18,6 +18,7 @@ DIMENSIONS: Final = ("queues", "jobs", "tenants")
 ENFORCED_DIMENSIONS: Final[Mapping[str, Collection[str]]] = {
     **dict.fromkeys(("", "runs", "counts", "bulk", "operations", "errors", "schedules", "live"), DIMENSIONS),
     "openapi.json": DIMENSIONS,
+    "tenants": DIMENSIONS,
     "queues": ("queues",),
 }
 """The restrictions (queues, jobs, tenants) that a route enforces, by path prefix.

@@ -14,7 +14,12 @@ from actorjobs.web._render.formatting import format_count
 
 MENU: Final = (
     {"/": ("Overview", "overview"), "/runs": ("Runs", "runs"), "/errors": ("Errors", "errors")},
-    {"/queues": ("Queues", "queues"), "/workers": ("Workers", "workers"), "/limits": ("Limits", "limits")},
+    {
+        "/queues": ("Queues", "queues"),
+        "/tenants": ("Tenants", "tenants"),
+        "/workers": ("Workers", "workers"),
+        "/limits": ("Limits", "limits"),
+    },
     {
         "/jobs": ("Jobs", "jobs"),
         "/schedules": ("Schedules", "schedules"),
