@@ -30,8 +30,20 @@ from tests.store.databases import admin_engine
 
 TIMEOUT = 180
 """The timeout in seconds, which is reached only if a test hangs."""
-PAGES = ("", "/runs", "/errors", "/queues", "/limits", "/workers", "/jobs", "/schedules", "/batches", "/audit")
-API = ("/runs", "/queues", "/limits", "/errors")
+PAGES = (
+    "",
+    "/runs",
+    "/errors",
+    "/queues",
+    "/limits",
+    "/tenants",
+    "/workers",
+    "/jobs",
+    "/schedules",
+    "/batches",
+    "/audit",
+)
+API = ("/runs", "/queues", "/limits", "/tenants", "/errors")
 JSON = ('{"n":1,}', "[1", "7", "null", '"x"', "[[1]]", "[" * 600 + "]" * 600)
 INVALID_UTF8 = ("CAST(x'22ff22' AS TEXT)", "x'00ff'", f"x'{'ff' * 16}'")
 UNREADABLE = {"'x'", "'20260-01-01'", "'infinity'", "'[1'"}

@@ -270,7 +270,8 @@ async def test_pages_pass_accessibility_checks(browser: Browser, site: tuple[Sho
     [group, *_] = await site[0].runtime.errors.list()
     run = f"/runs/{failed.id}"
     paths = ["/", "/runs", "/runs?q=order", run, f"{run}/edit", "/errors", f"/errors/{group.id}", "/queues", "/workers"]
-    paths += ["/limits", "/jobs", "/jobs/shop:order", "/schedules", "/batches", f"/batches/{batch.id}", "/audit"]
+    paths += ["/tenants", "/limits"]
+    paths += ["/jobs", "/jobs/shop:order", "/schedules", "/batches", f"/batches/{batch.id}", "/audit"]
     paths += [f"/runs/bulk?action=retry&id={failed.id}", "/runs?q=since:never"]
     for width in (1280, 320):
         context = await browser.new_context(color_scheme=scheme, viewport={"width": width, "height": 700})

@@ -12,7 +12,7 @@ from actorjobs._engine.services import Services
 from actorjobs._jobs.limits.partition_key import limit_key, limit_value
 from actorjobs._jobs.options.limits import Rule, override_rule
 from actorjobs._model.run import RunFilter, as_names
-from actorjobs._store.queues.tenants import TenantBacklog, TenantCounts
+from actorjobs._store.admin.tenants import TenantBacklog, TenantCounts
 from actorjobs._store.reports import LimitSetting
 from actorjobs._support.validation import check_integer
 

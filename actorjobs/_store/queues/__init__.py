@@ -1,1 +1,1 @@
-"""Queue settings, queue depth, the tenants' backlogs, and the worker's poll."""
+"""Queue settings, queue depth and the worker's poll."""

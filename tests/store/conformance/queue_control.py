@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from actorjobs._model.run import RunState
+from actorjobs._model.run import RunFilter, RunState
+from actorjobs._store.admin.tenants import TenantCounts
 from actorjobs._store.backends import mysql
 from actorjobs._store.records import QueueInfo, WorkerMetadata
 from actorjobs._store.sql import scan_cursor
@@ -35,6 +36,20 @@ class ControllingQueues(StoreFixtures):
         await store.queues.declare([])
         assert list(await peer.queues.list()) == [QueueInfo(name=name) for name in ("a", "b", "c")]
         assert list(await foreign.queues.list()) == []
+
+    async def test_unfinished_runs_are_counted_by_tenant(self, store: Store, foreign: Store) -> None:
+        await create_run_in(store, RunState.SUCCEEDED, tenant="finished")
+        await claim_new_run(store, tenant="acme")
+        await insert_runs(
+            store, envelope(), envelope(tenant="acme"), envelope(tenant="Acme", queue="other", delay=3600)
+        )
+        tenants = (await store.tenants.backlog(RunFilter())).tenants
+        assert {name: (counts.ready, counts.running, counts.scheduled) for name, counts in tenants.items()} == {
+            "acme": (1, 1, 0),
+            "Acme": (0, 0, 1),
+        }
+        assert (await store.tenants.backlog(RunFilter(queue="other"))).tenants == {"Acme": TenantCounts(scheduled=1)}
+        assert (await foreign.tenants.backlog(RunFilter())).tenants == {}
 
     async def test_declaring_a_queue_again_changes_nothing(self, store: Store, peer: Store) -> None:
         await store.queues.set("a", is_paused=True, concurrency=3, reason="maintenance")

@@ -64,6 +64,7 @@ async def test_each_change_requires_exactly_its_permissions(shop: Shop, users: U
         ("queues", "POST", "/queues/orders/resume", {}),
         ("queues", "PATCH", "/api/v1/queues/orders", {"concurrency": 2}),
         ("queues", "POST", "/limits/set", {"key": "tenant=a"}),
+        ("queues", "POST", "/tenants/pause", {"tenant": "a"}),
         ("queues", "PUT", "/api/v1/limits", {"key": "tenant=a"}),
         ("queues", "POST", "/schedules/daily/pause", {}),
         ("queues delete", "DELETE", "/api/v1/schedules/daily", {}),

@@ -38,6 +38,7 @@ PAGES = (
     "/errors",
     "/queues",
     "/limits",
+    "/tenants",
     "/workers",
     "/jobs",
     "/jobs/shop:order",

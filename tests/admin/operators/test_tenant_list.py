@@ -1,0 +1,75 @@
+"""The list of tenants."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+
+import pytest
+
+import actorjobs as aj
+from actorjobs._jobs.options.limits import Rule
+from actorjobs._jobs.tenant import request_tenant
+from actorjobs._runtime.runtime import get_admin
+from tests.conftest import MakeRuntime
+
+
+@aj.job("orders:report")
+async def report() -> None: ...
+
+
+class HideGlobex(aj.TenantIsolation):
+    def allows(self, access: aj.types.Access) -> bool:
+        return access.tenant != "globex" and super().allows(access)
+
+
+@pytest.fixture
+async def runtime(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> AsyncGenerator[aj.Runtime]:
+    async with make_runtime(report, clock=clock).client() as runtime:
+        for tenant in ("globex", "acme", "acme"):
+            await report.options(tenant=tenant).dispatch()
+            await clock.advance(10)
+        await report.options(tenant="acme", delay=3600).dispatch()
+        await runtime.limits.set("tenant=acme", concurrency=2)
+        await runtime.limits.pause("tenant=[red]idle", reason="\x1b[2Junpaid")
+        yield runtime
+
+
+async def list_names(runtime: aj.Runtime) -> list[str]:
+    return [tenant.name for tenant in (await get_admin(runtime).tenants.list_page(limit=10)).tenants]
+
+
+async def test_tenants_are_paged_by_oldest_wait(runtime: aj.Runtime) -> None:
+    first = await get_admin(runtime).tenants.list_page(limit=2)
+    assert [
+        (tenant.name, tenant.ready, tenant.scheduled, tenant.oldest_age, tenant.cap) for tenant in first.tenants
+    ] == [
+        ("globex", 1, 0, 30, ""),
+        ("acme", 2, 1, 20, "2 concurrent"),
+    ]
+    last = await get_admin(runtime).tenants.list_page(limit=1, offset=2)
+    assert [(tenant.name, tenant.is_paused) for tenant in last.tenants] == [("[red]idle", True)]
+    assert (first.next_offset, last.next_offset) == (2, None)
+
+
+async def test_cap_of_all_tenants_applies_unless_a_tenant_has_its_own(runtime: aj.Runtime) -> None:
+    await runtime.limits.set("tenant", concurrency=5)
+    page = await get_admin(runtime).tenants.list_page(limit=10)
+    assert [tenant.cap for tenant in page.tenants] == ["5 concurrent", "2 concurrent", "5 concurrent"]
+
+
+async def test_default_rule_hides_other_tenants(runtime: aj.Runtime) -> None:
+    with aj.tenant("acme"):
+        assert await list_names(runtime) == ["acme"]
+    with request_tenant(None):
+        assert await list_names(runtime) == []
+
+
+@pytest.mark.usefixtures("runtime")
+async def test_policy_hides_tenants_and_limits(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
+    async with make_runtime(report, policy=HideGlobex(), clock=clock).client() as guarded:
+        assert await list_names(guarded) == ["acme", "[red]idle"]
+        with aj.tenant("acme"):
+            [acme] = (await get_admin(guarded).tenants.list_page(limit=10)).tenants
+        assert (acme.name, acme.rule) == ("acme", Rule())
+        with request_tenant(None), pytest.raises(aj.errors.PolicyDenied):
+            await list_names(guarded)
