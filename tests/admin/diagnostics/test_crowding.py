@@ -1,0 +1,61 @@
+"""`explain` names the tenant that has most of the runs ahead."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+import actorjobs as aj
+from tests.conftest import MakeRuntime
+
+
+@asynccontextmanager
+async def waiting_behind(
+    make_runtime: MakeRuntime, tenants: Sequence[str | None], **options: Any
+) -> AsyncGenerator[tuple[aj.Runtime, str]]:
+    """Yield a busy runtime, and the ID of a run of acme that was dispatched after runs of these tenants."""
+    started = asyncio.Event()
+
+    @aj.job("test:block", queue="work")
+    async def block() -> None:
+        started.set()
+        await asyncio.Event().wait()
+
+    clock = aj.VirtualClock()
+    async with make_runtime(block, queues={"work": aj.Queue(1, **options)}, clock=clock, grace=0) as runtime:
+        await block.dispatch()
+        await started.wait()
+        for tenant in tenants:
+            with aj.tenant(tenant):
+                await block.dispatch()
+        await clock.advance(0.01)
+        yield runtime, (await block.options(tenant="acme").dispatch()).id
+
+
+async def test_only_an_operator_learns_of_another_tenant(make_runtime: MakeRuntime) -> None:
+    async with waiting_behind(make_runtime, ["globex", "acme", "globex"]) as (runtime, run_id):
+        reason = (await runtime.runs.explain(run_id)).reasons[-1]
+        assert reason.startswith("Tenant 'globex' has most of the runs ahead of it (2 of the 3 counted).")
+        assert 'set `fair_by="tenant"` on queue work' in reason
+        scoped = await runtime.runs.explain(run_id, only=lambda run: run.tenant == "acme")
+        with aj.tenant("acme"):
+            own = await runtime.runs.explain(run_id)
+        for explanation in (scoped, own):
+            assert explanation.reasons[-1].startswith("3 due runs will start first")
+
+
+async def test_tenant_learns_of_its_own_backlog_in_a_fair_queue(make_runtime: MakeRuntime) -> None:
+    async with waiting_behind(make_runtime, ["acme", "acme"], fair_by="tenant") as (runtime, run_id):
+        with aj.tenant("acme"):
+            reasons = (await runtime.runs.explain(run_id)).reasons
+        assert reasons[-1] == "Tenant 'acme' has most of the runs ahead of it (2 of the 2 counted)."
+
+
+@pytest.mark.parametrize("tenants", [["globex", "initech"], [None, None, "globex"]])
+async def test_no_tenant_is_named_without_a_majority(make_runtime: MakeRuntime, tenants: list[str | None]) -> None:
+    async with waiting_behind(make_runtime, tenants) as (runtime, run_id):
+        assert "due runs will start first" in (await runtime.runs.explain(run_id)).reasons[-1]
