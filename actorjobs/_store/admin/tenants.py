@@ -68,6 +68,9 @@ class TenantStore(Repository):
         """Count the matching unfinished runs by tenant.
 
         No index of unfinished runs has the tenant, so this reads the row of each of them.
+
+        Returns:
+            The counts, without the runs that have no tenant.
         """
         now = self._context.now(connection)
         tenants: dict[str, TenantCounts] = {}
