@@ -3,16 +3,19 @@
 Run these commands in `examples/`, with each server in its own terminal:
     export ACTORJOBS_STORE_URL='postgres://user:password@host/db?sslmode=require'
     actorjobs db upgrade
+    uvicorn documents.vendor:app --port 8001
     uvicorn documents.service:app
     actorjobs worker documents.service:runtime
     curl localhost:8000/documents -H 'x-tenant: acme' --json '{"text": "To be or not"}'
 """
 
+import os
 import re
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Annotated, Any
 
+import httpx
 from fastapi import Depends, FastAPI, HTTPException, Query
 from fastapi.requests import HTTPConnection
 from pydantic import BaseModel, Field
@@ -22,6 +25,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 import actorjobs as aj
 from actorjobs.integrations.fastapi import Dependencies, TenantMiddleware, lifespan
+
+MAX_SIZE = 4 * 1024 * 1024
 
 dependencies = Dependencies()
 
@@ -34,7 +39,8 @@ class Document(Base):
 
     id: Mapped[int] = mapped_column(primary_key=True)
     tenant: Mapped[str] = mapped_column(default=aj.current_tenant)
-    run_id: Mapped[str | None]
+    run_id: Mapped[str] = mapped_column(default="")
+    language: Mapped[str | None]
     words: Mapped[int | None]
 
 
@@ -52,10 +58,30 @@ async def get_session() -> AsyncIterator[AsyncSession]:
         await session.commit()
 
 
-@aj.job("documents:index", max_size=4 * 1024 * 1024)
+async def get_vendor() -> AsyncIterator[httpx.AsyncClient]:
+    async with httpx.AsyncClient(base_url=os.environ.get("VENDOR_URL", "http://localhost:8001")) as client:
+        yield client
+
+
+@aj.job("documents:detect", max_size=MAX_SIZE, limits=aj.Concurrency(4, key="vendor"))
 @aj.inject(dependencies)
-async def index(ctx: aj.JobContext, document_id: int, text: str, session: AsyncSession = Depends(get_session)) -> None:
+async def detect(text: str, vendor: httpx.AsyncClient = Depends(get_vendor)) -> str:
+    response = await vendor.post("/language", content=text)
+    if response.status_code == 429:  # All tenants share the quota, so every worker stops calling.
+        raise aj.Snooze(response.headers["retry-after"], pause="vendor")
+    if response.status_code == 422:
+        raise aj.Fail("The vendor cannot read this document.")
+    language: str = response.raise_for_status().json()
+    return language
+
+
+@aj.job("documents:index", max_size=MAX_SIZE)
+@aj.inject(dependencies)
+async def index(
+    ctx: aj.JobContext, document_id: int, text: str, language: str, session: AsyncSession = Depends(get_session)
+) -> None:
     document = await session.get_one(Document, document_id)
+    document.language = language
     document.words = len(text.split())
     ctx.log.info("Indexed %d words", document.words)
     await ctx.complete_in(session)
@@ -67,7 +93,7 @@ async def report(ctx: aj.JobContext, session: AsyncSession = Depends(get_session
     return await session.scalar(select(func.sum(Document.words)).where(Document.tenant == ctx.tenant)) or 0
 
 
-runtime = aj.Runtime(jobs=[index, report])
+runtime = aj.Runtime(jobs=[detect, index, report])
 
 
 def get_tenant(request: HTTPConnection) -> str | None:
@@ -98,12 +124,13 @@ class Upload(BaseModel):
 
 @app.post("/documents", status_code=202)
 async def upload(body: Upload, session: AsyncSession = Depends(get_session)) -> dict[str, int]:
-    """Store a document and its run in one transaction."""
+    """Store a document and its chain of runs in one transaction."""
     document = Document()
     session.add(document)
     await session.flush()
     document_id = document.id
-    document.run_id = (await index.options(tx=session).dispatch(document_id, body.text)).id
+    pipeline = aj.chain(detect.step(body.text), index.step(document_id, body.text))
+    document.run_id = (await pipeline.dispatch(tx=session)).id
     await session.commit()  # FastAPI would run the provider's commit only after it has sent the response.
     return {"id": document_id}
 
@@ -118,13 +145,25 @@ async def subscribe(hour: Annotated[int, Query(ge=0, le=23)], session: AsyncSess
     await session.commit()
 
 
-@app.get("/documents/{document_id}")
-async def show(document_id: int, session: AsyncSession = Depends(get_session)) -> dict[str, Any]:
+async def get_document(document_id: int, session: AsyncSession = Depends(get_session)) -> Document:
     document = await session.get(Document, document_id)
-    if document is None or document.tenant != aj.current_tenant() or document.run_id is None:
+    if document is None or document.tenant != aj.current_tenant():
         raise HTTPException(404)
-    try:
-        log = [line.message for line in await runtime.runs.logs(document.run_id)]
-    except aj.RunNotFound:  # Retention has deleted the run.
-        log = []
-    return {"words": document.words, "log": log}
+    return document
+
+
+@app.get("/documents/{document_id}")
+async def show(document: Document = Depends(get_document)) -> dict[str, Any]:
+    content: dict[str, Any] = {"language": document.language, "words": document.words}
+    with suppress(aj.RunNotFound):  # Retention deletes old runs.
+        link = await runtime.runs.current(document.run_id)
+        log = [line.message for line in await runtime.runs.logs(link.id)]
+        content |= {"stage": link.job, "state": link.state, "log": log}
+    return content
+
+
+@app.post("/documents/{document_id}/cancel", status_code=204)
+async def cancel(document: Document = Depends(get_document)) -> None:
+    """Stop whichever links of the document's chain have not finished."""
+    with suppress(aj.RunNotFound):
+        await runtime.runs.cancel(document.run_id)
