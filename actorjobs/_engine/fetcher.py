@@ -173,7 +173,11 @@ class Fetcher:
         self.candidates.changed.set()
         self.task.retire()
         await self.task.wait_stopped()
-        async with self._claim_lock:  # `claim_by_id` runs in another task.
+        await self.wait_for_claim()  # `claim_by_id` runs in another task.
+
+    async def wait_for_claim(self) -> None:
+        """Wait for the end of any claim that is in flight."""
+        async with self._claim_lock:
             pass
 
     async def claim_by_id(self, run_ids: Sequence[str], slots: int) -> ClaimResult:

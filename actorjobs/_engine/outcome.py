@@ -13,7 +13,7 @@ from typing import TypeAlias
 from actorjobs._codec import clear_frames, truncate_error
 from actorjobs._codec.encryption import MISSING_KEY_DELAY
 from actorjobs._model.lifecycle import AttemptResult
-from actorjobs._model.retry import Retry, UncountedFailure, exceeds_max_elapsed, sole_error, to_timeout
+from actorjobs._model.retry import Retry, UncountedFailure, exceeds_max_elapsed, find_pause, sole_error, to_timeout
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
 from actorjobs.errors import (
     AttemptCanceled,
@@ -125,7 +125,12 @@ async def classify_each(
 
 def classify_with_traceback(error: BaseException, reason: CancelReason | None, budget: RetryBudget) -> AttemptResult:
     """Like `classify`, but keep the traceback, so that the error can be raised again."""
-    error = _unwrap_flow_control(error)
+    result = _classify(_unwrap_flow_control(error), reason, budget)
+    pause = find_pause(error)
+    return result if pause is None else replace(result, pause=pause)
+
+
+def _classify(error: BaseException, reason: CancelReason | None, budget: RetryBudget) -> AttemptResult:
     match error:
         case Cancel():
             return AttemptResult(outcome=Outcome.CANCELED, error=truncate_error(error))

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 from typing import Protocol, TypeVar
 
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.events import Events
+from actorjobs._engine.pauses import PendingPauses
 from actorjobs._jobs.dispatch.routing import Dispatcher
 from actorjobs._jobs.middleware import Hooks
 from actorjobs._jobs.policy import Guard
@@ -44,9 +45,10 @@ class Services:
     random: Random
     store: Store
     look_up: Lookup
-    """The way to read from the store between a claim and its settlement."""
+    """The way to access the store between a claim and its settlement."""
     notifier: Notifier
     events: Events
     tracer: Tracer
     dispatcher: Dispatcher
     """The runtime itself, for handlers that dispatch."""
+    pauses: PendingPauses = field(default_factory=PendingPauses)

@@ -14,7 +14,7 @@ from actorjobs._isolation.bootstrap import exception_paths
 from actorjobs._isolation.messages import Message, ProtocolError, from_json
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.handler.context import get_internals
-from actorjobs._model.lifecycle import AttemptResult, Suspension
+from actorjobs._model.lifecycle import AttemptResult, Pause, Suspension
 from actorjobs._model.retry import Retry, override_retry
 from actorjobs._model.run import Outcome
 
@@ -75,9 +75,16 @@ def encode_result_message(result: AttemptResult) -> Message:
         "counts": result.counts,
         "is_exhausted": result.is_exhausted,
         "is_transient": result.is_transient,
+        "pause": None if result.pause is None else list(result.pause),
         "suspension": None if result.suspension is None else asdict(result.suspension),
         "members": [encode_result_message(member) for member in result.members if isinstance(member, AttemptResult)],
     }
+
+
+def _decode_pause(name: object, seconds: float) -> Pause:
+    if not isinstance(name, str) or not 0 <= seconds < math.inf:
+        raise ValueError
+    return Pause(name, seconds)
 
 
 def decode_result_message(message: Message) -> AttemptResult:
@@ -107,6 +114,7 @@ def decode_result_message(message: Message) -> AttemptResult:
             counts=message["counts"] is True,
             is_exhausted=message["is_exhausted"] is True,
             is_transient=message["is_transient"] is True,
+            pause=None if message["pause"] is None else _decode_pause(*message["pause"]),
             suspension=None if message["suspension"] is None else from_json(Suspension, message["suspension"]),
             members=tuple(map(decode_result_message, message["members"])),
         )

@@ -16,10 +16,21 @@ from dataclasses import dataclass, fields, replace
 from datetime import datetime, timedelta
 from typing import Any, Final, TypeAlias, cast
 
+from actorjobs._model.lifecycle import Pause
 from actorjobs._model.run import HistoryEntry
 from actorjobs._support.clock import MAX_DURATION, Duration, is_between, seconds
 from actorjobs._support.validation import check_integer, check_number, set_fields
-from actorjobs.errors import AttemptCanceled, AttemptTimedOut, Cancel, Fail, InvalidOption, Snooze, describe
+from actorjobs.errors import (
+    AttemptCanceled,
+    AttemptTimedOut,
+    Cancel,
+    Fail,
+    InvalidOption,
+    RetryLater,
+    Snooze,
+    describe,
+    parse_retry_after,
+)
 
 ErrorTypes: TypeAlias = type[BaseException] | tuple[type[BaseException], ...]
 """An exception class or a tuple of exception classes, as accepted by `isinstance`."""
@@ -243,10 +254,9 @@ class Retry:
     def delay(self, failures: int, error: BaseException, random: Callable[[], float]) -> float:
         """Compute the delay before the next attempt.
 
-        If `error` has a `retry_after` attribute (seconds or a `timedelta`), that value
-        is the minimum delay, even above the backoff's cap. Use it to honor an HTTP
-        `Retry-After` header (RFC 9110, section 10.2.3). Convert the header to a number
-        first: strings and other invalid values are ignored.
+        If `error` has a `retry_after` attribute (seconds, a `timedelta`, or the text of
+        an HTTP `Retry-After` header), that value is the minimum delay, even above the
+        backoff's cap. Invalid values are ignored.
 
         Args:
             failures: The number of failures so far, including this one (at least 1).
@@ -328,6 +338,18 @@ class UncountedFailure(Snooze):
     """
 
 
+class UnknownLimit(RetryLater):
+    """The failure that replaces a request to pause a limit that the job does not have."""
+
+
+def find_pause(error: BaseException) -> Pause | None:
+    """Return the pause that an error asks for, directly or alone in an exception group."""
+    cause = sole_error(error)
+    if isinstance(cause, Snooze | RetryLater) and cause.pause is not None:
+        return Pause(cause.pause, cause.delay)
+    return None
+
+
 def find_deadline_start(history: Sequence[HistoryEntry], inserted_at: datetime, deadline: float) -> datetime:
     """Return the time from which a deadline counts. Retrying an overdue run restarts it."""
     start = inserted_at
@@ -394,6 +416,8 @@ def _retry_after(error: BaseException) -> float:
     """Return `error.retry_after` in seconds, capped at 365 days, or 0 if unusable."""
     try:
         value = getattr(sole_error(error), "retry_after", None)
+        if isinstance(value, str):
+            value = parse_retry_after(value)
         number = value.total_seconds() if isinstance(value, timedelta) else value
         is_valid = number != math.inf and is_between(number, 0, math.inf, above_low=True)
         return float(min(cast("float", number), MAX_DURATION)) if is_valid else 0.0

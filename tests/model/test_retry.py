@@ -109,14 +109,14 @@ class BrokenRetryAfter(Exception):
 
 @pytest.mark.parametrize(
     ("retry_after", "expected"),
-    [(120, 120), (120.5, 120.5), (timedelta(minutes=3), 180), (5, 10), (10**30, MAX_DURATION)],
+    [(120, 120), ("120", 120), (120.5, 120.5), (timedelta(minutes=3), 180), (5, 10), (10**30, MAX_DURATION)],
 )
 def test_an_exception_may_lengthen_the_delay(retry_after: Any, expected: float) -> None:
     assert Retry(backoff=Fixed(10)).delay(1, Busy(retry_after), min_random) == expected
 
 
 @pytest.mark.parametrize(
-    "retry_after", [None, "120", -5, math.nan, math.inf, -math.inf, True, b"", object(), 10**400 * -1]
+    "retry_after", [None, "soon", "-5", "inf", "", -5, math.nan, math.inf, -math.inf, True, b"", object(), 10**400 * -1]
 )
 def test_garbage_in_retry_after_is_ignored(retry_after: Any) -> None:
     assert Retry(backoff=Fixed(10)).delay(1, Busy(retry_after), min_random) == 10

@@ -10,7 +10,7 @@ import typer
 
 from actorjobs._cli.connection import JsonOption, with_client, with_creating_client
 from actorjobs._cli.fitted_table import Column, print_fitted_table
-from actorjobs._cli.output import print_json, print_line
+from actorjobs._cli.output import format_time, print_json, print_line
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._store.reports import LimitUsage
 from actorjobs.errors import InvalidOption
@@ -82,7 +82,7 @@ async def pause(runtime: Runtime, key: Key, reason: Reason = None, as_json: Json
 @app.command()
 @with_client
 async def resume(runtime: Runtime, key: Key, as_json: JsonOption = False) -> None:
-    """Resume a paused key and close its circuit breaker. Its other limits still apply."""
+    """End an operator's or a handler's pause, and close the circuit breaker. Other limits still apply."""
     print_limits([await runtime.limits.resume(key)], as_json)
 
 
@@ -133,4 +133,6 @@ def _format_next_start(limit: LimitUsage) -> object:
         return "now"
     if limit.rule.is_paused or limit.rule.concurrency == 0:
         return "paused"
+    if limit.paused_until is not None:
+        return f"paused until {format_time(limit.paused_until, 'seconds')}"
     return "when a run finishes" if limit.available_at is None else limit.available_at

@@ -35,8 +35,8 @@ A claim that takes a queue's only run is not followed by another, unless it has 
 rate limit and needs a timer. When a run settles, its worker wakes only the queues that
 share its concurrency, order, or breaker keys (`Partitions.find_unblocked_queues`).
 
-Outside claims, `breakers.py` records the outcomes of attempts, and `overrides.py` stores
-the limits that operators set.
+Outside claims, `breakers.py` records the outcomes of attempts, `pauses.py` stores the
+pauses that handlers ask for, and `overrides.py` stores the limits that operators set.
 
 Three features build on partitions:
 

@@ -13,7 +13,7 @@ import orjson
 from pydantic import TypeAdapter, ValidationError
 from typing_extensions import TypedDict
 
-from actorjobs._jobs.options.limits import MAX_LIMIT, Rule
+from actorjobs._jobs.options.limits import MAX_LIMIT, MAX_PERIOD, Rule
 
 SECOND = 1_000_000
 BUCKETS_PER_PERIOD = 200
@@ -31,6 +31,9 @@ The margin covers the variable delay between a claim and the start of its handle
 MAX_MARGIN = 0.05
 """The upper bound for the margin, in seconds."""
 
+PAUSE_MARKER = '"pause":['
+"""The text by which SQL recognizes a stored state with a pause, which may have ended."""
+
 
 class _State(TypedDict, total=False):
     """The stored fields of a limiter. Each key must be an attribute of `Limiter`."""
@@ -40,6 +43,7 @@ class _State(TypedDict, total=False):
     until: int | None
     probe_started_at: int | None
     since: int
+    pause: tuple[int, int] | None
 
 
 @cache
@@ -72,6 +76,8 @@ class Limiter:
 
     Attempts that started earlier are ignored, because their outcomes are outdated.
     """
+    pause: tuple[int, int] | None = None
+    """The start and the end of the pause that a handler has asked for."""
     is_changed: bool = False
     is_used: bool = False
     """Whether a run has started since the state was loaded."""
@@ -83,7 +89,11 @@ class Limiter:
             state = _state_adapter().validate_json(text or "{}")
         except ValidationError:
             state = _State()
-        return cls(rule=rule, running=running, now=now, **cast("dict[str, Any]", state))
+        limiter = cls(rule=rule, running=running, now=now, **cast("dict[str, Any]", state))
+        # A pause that starts in the future was recorded before the clock was set back.
+        if now and limiter.pause is not None and not limiter.pause[0] - SECOND < now < limiter.pause[1]:
+            limiter.end_pause()
+        return limiter
 
     def dump(self) -> str | None:
         """Return the state to store, or `None` if it equals the state of a new key."""
@@ -115,7 +125,7 @@ class Limiter:
     @property
     def slots(self) -> int:
         """The number of runs that may start now, apart from the rate limit."""
-        if self.rule.is_paused:
+        if self.rule.is_paused or self.pause is not None:
             return 0
         slots = MAX_LIMIT
         if self.rule.concurrency is not None:
@@ -143,14 +153,14 @@ class Limiter:
     def available_at(self) -> int | None:
         """The time at which the next run may start.
 
-        It is `None` if the key is paused or a running run has to finish first.
+        It is `None` if an operator has paused the key, or a running run has to finish first.
         """
         if self.available > 0:
             return self.now
         concurrency = self.rule.concurrency
         if self.rule.is_paused or (concurrency is not None and self.running >= concurrency):
             return None
-        moments: list[int] = []
+        moments = [] if self.pause is None else [self.pause[1]]
         if self.until is not None and self._next_probe_at > self.now:
             moments.append(self._next_probe_at)
         if self.rule.rate is not None:
@@ -215,6 +225,17 @@ class Limiter:
         else:
             self.close_breaker()
             self.since = started
+        self.is_changed = True
+
+    def pause_for(self, seconds: float) -> None:
+        """Keep runs from starting for this long, or until an earlier pause ends if that is later."""
+        end = self.now + round(min(seconds, MAX_PERIOD) * SECOND)
+        if self.pause is None or end > self.pause[1]:
+            self.pause = (self.now, end)
+            self.is_changed = True
+
+    def end_pause(self) -> None:
+        self.pause = None
         self.is_changed = True
 
     def close_breaker(self) -> None:

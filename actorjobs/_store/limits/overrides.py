@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from functools import cached_property, partial
 
 import orjson
 from sqlalchemy import ColumnElement, Connection, and_, delete, func, or_, select, text, update
@@ -20,10 +21,11 @@ from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, rule_from_json, rul
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
 from actorjobs._store.engine.workers import load_active_metadata
 from actorjobs._store.limits.budgets import Demand, measure_demand
-from actorjobs._store.limits.keys import KeyLocks, KeyRow, LockedKeys, load_limiters
+from actorjobs._store.limits.keys import KeyLocks, KeyRow, KeysLocked, LockedKeys, load_limiters
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads
 from actorjobs._store.limits.overtaking import find_out_of_order
+from actorjobs._store.limits.pauses import find_paused_keys, save_pauses
 from actorjobs._store.limits.positions import OrderStatus
 from actorjobs._store.reports import LimitSetting, LimitUsage
 from actorjobs._store.schema.columns import Values, from_micros
@@ -73,6 +75,17 @@ class LimitStore(Repository):
         """The limits that this process applies when it claims runs."""
         return self._context.partitions
 
+    @cached_property
+    def _locks(self) -> KeyLocks:
+        return KeyLocks(self._context)
+
+    async def pause(self, pauses: Sequence[tuple[str, float]]) -> Sequence[None]:
+        """Pause each key for its number of seconds, unless it already has a longer pause."""
+        while True:
+            with suppress(KeysLocked):
+                await self._context.database.write(partial(save_pauses, locks=self._locks, pauses=pauses))
+                return [None] * len(pauses)
+
     @writes
     def set(
         self,
@@ -86,11 +99,11 @@ class LimitStore(Repository):
         """Change the override for one limit key, or for all keys with that name.
 
         An empty rule removes the override. `resume` also closes the circuit breakers of
-        the keys.
+        the keys, and ends the pauses that handlers have asked for.
         """
         rule = change(_lock_setting(connection, self._context, key).rule)
         if resume:
-            _close_breakers(connection, self._context, key)
+            _resume_keys(connection, self._context, key)
         _save_setting(connection, self._context.namespace, key, rule, reason)
 
     @reads
@@ -119,7 +132,9 @@ class LimitStore(Repository):
             included = [runs.c.id <= before]
         waiting = _count_by_key(connection, self._context, WAITING_SQL, *older)
         usages = compute_usage(connection, self._context, keys, waiting, *included)
-        return sorted(usages, key=lambda usage: (-usage.waiting, -usage.running, usage.key))[:limit]
+        return sorted(usages, key=lambda usage: (-usage.waiting, not usage.paused_until, -usage.running, usage.key))[
+            :limit
+        ]
 
     @reads
     def heads(self, connection: Connection, run_ids: Collection[str]) -> dict[str, Head]:
@@ -194,13 +209,14 @@ def _has_state(context: StoreContext, *keys: str) -> ColumnElement[bool]:
     return and_(limit_keys.c.namespace == context.namespace, limit_keys.c.state.is_not(None), matches_key)
 
 
-def _close_breakers(connection: Connection, context: StoreContext, key: str) -> None:
-    """Reset the circuit breaker of one key, or of all keys with that name."""
+def _resume_keys(connection: Connection, context: StoreContext, key: str) -> None:
+    """Reset the circuit breaker and the pause of one key, or of all keys with that name."""
     query = KeyRow.select(limit_keys).where(_has_state(context, key)).order_by(limit_keys.c.name).with_for_update()
     rows = KeyRow.read_all(connection.execute(query).mappings())
     limiters = {row.name: Limiter.load(Rule(), row.state) for row in rows}
     for limiter in limiters.values():
         limiter.close_breaker()
+        limiter.end_pause()
     KeyLocks(context).save(connection, LockedKeys(limiters, context.now(connection)))
 
 
@@ -240,22 +256,24 @@ def compute_usage(
 ) -> list[LimitUsage]:
     """Compute the current usage of these limit keys.
 
-    If `keys` is `None`, include every key that is declared, overridden or in use.
+    If `keys` is `None`, include every key that is declared, overridden, paused or in use.
     `waiting` contains the number of waiting runs per key. `included` selects the runs
     whose costs count.
     """
     settings = {override.key: override for override in load_settings(connection, context.namespace)}
     partitions = _merge_limits(connection, context, list(settings.values()))
     running = _count_by_key(connection, context, RUNNING_SQL)
+    paused: set[str] = set()
     if keys is None:
+        paused = find_paused_keys(connection, context)
         used = {*waiting, *running}
         used_names = {limit_name(key) for key in used}
         unused = {*partitions.declared, *settings} - used_names
-        keys = used | unused
+        keys = used | unused | paused
     rules: dict[str, Rule] = {}
     for key in keys:
         rule = partitions.rule(key)
-        if rule is not None or key in settings:
+        if rule is not None or key in settings or key in paused:
             rules[key] = rule or Rule()
     if not rules:
         return []
@@ -304,6 +322,7 @@ def _build_usage(
         rule=limiter.rule,
         is_full=limiter.available == 0,
         available_at=available_at,
+        paused_until=None if limiter.pause is None else from_micros(limiter.pause[1]),
         running=limiter.running,
         waiting=waiting,
         used_units=used_units,

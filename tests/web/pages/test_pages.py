@@ -512,6 +512,15 @@ async def test_error_group_is_replayed(shop: Shop) -> None:
 
 
 @pytest.mark.slow
+async def test_pause_from_a_handler_is_shown_and_ended(shop: Shop) -> None:
+    await shop.runtime.limits.set("job=shop:order", concurrency=5)
+    await shop.runtime.store.limits.pause([("job=shop:order", 7200)])
+    assert "by a handler, ends" in await shop.text("/limits")
+    await shop.post("/limits/set", key="job=shop:order")
+    assert await shop.runtime.limits.list() == []
+
+
+@pytest.mark.slow
 async def test_limits_are_overridden_and_restored(shop: Shop) -> None:
     await shop.post("/limits/set", key="job=shop:order", concurrency="0", reason="the bank is closed")
     assert "the bank is closed" in await shop.text("/limits")

@@ -1,0 +1,40 @@
+"""Store and find the pauses that handlers ask for. A pause is part of its key's state."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from sqlalchemy import Connection
+
+from actorjobs._jobs.options.limits import Rule
+from actorjobs._store.context import StoreContext
+from actorjobs._store.limits.keys import KeyLocks, KeyRow, MissingKeys
+from actorjobs._store.limits.limiter import PAUSE_MARKER, Limiter
+from actorjobs._store.schema.columns import to_micros
+from actorjobs._store.schema.tables import limit_keys
+
+
+def save_pauses(connection: Connection, locks: KeyLocks, pauses: Sequence[tuple[str, float]]) -> None:
+    """Pause each key for its number of seconds, skipping the keys that a frozen process has locked.
+
+    Raises:
+        KeysLocked: Timed out waiting for a key's lock.
+    """
+    keys = {key for key, _ in pauses}
+    while isinstance(locked := locks.lock(connection, keys), MissingKeys):
+        locks.add(connection, locked.keys)  # Retention deleted the rows during the attempts.
+    for key, seconds in pauses:
+        if key in locked.limiters and not locks.is_contended(key):
+            locked.limiters[key].pause_for(seconds)
+    locks.save(connection, locked)
+
+
+def find_paused_keys(connection: Connection, context: StoreContext) -> set[str]:
+    """Return the keys whose pause has not ended."""
+    has_pause = limit_keys.c.state.contains(PAUSE_MARKER, autoescape=True)
+    query = KeyRow.select(limit_keys).where(limit_keys.c.namespace == context.namespace, has_pause)
+    rows = KeyRow.read_all(connection.execute(query).mappings())
+    if not rows:
+        return set()
+    now = to_micros(context.now(connection))
+    return {row.name for row in rows if Limiter.load(Rule(), row.state, now=now).pause is not None}
