@@ -12,6 +12,7 @@ A run passes through the modules in this order:
 - `invoke` calls the handler.
 - `rollback` ends the transactions that a failed handler has left on its actor.
 - `outcome` classifies the handler's error, if any.
+- `pauses` pauses a limit, if that error asks for it.
 - `group_commit` records the settlement.
 - `events` publishes the settlement.
 - `results` and `observers` pass it on to the application.
@@ -30,8 +31,9 @@ These features implement them:
 A pool also has extra actors, which `_worker/waits` fills with the runs that waiting
 handlers need.
 
-As a deliberate exception to this separation, the engine skips the notification for a
-run with dependencies, because the run is not due yet.
+There are two deliberate exceptions to this separation. The engine skips the notification
+for a run with dependencies, because the run is not due yet. And `pauses` is part of the
+engine, because a pause has to reach the mailboxes of all pools.
 
 Between a claim and its settlement, read through `Services.look_up`, which groups the
 reads of concurrent attempts. Such a read must not use the admin API's limiter, or

@@ -13,31 +13,18 @@ alone decides, so an operator can end the pause from any process.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from actorjobs._codec import truncate_error
+from actorjobs._engine.services import Services
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import AttemptResult, Pause
 from actorjobs._model.retry import UnknownLimit
 from actorjobs._model.run import Outcome
 from actorjobs.errors import ActorJobsError
 
-if TYPE_CHECKING:
-    from actorjobs._engine.services import Services
-
 logger = logging.getLogger("actorjobs.limits")
-
-
-class PendingPauses:
-    """The limit keys that this process is pausing."""
-
-    def __init__(self) -> None:
-        self.keys: list[str] = []
-        """One entry per request, because requests for a key can overlap."""
-        self.releasers: list[Callable[[], Awaitable[None]]] = []
-        """A function per pool that releases its prefetched runs with these keys."""
 
 
 async def pause_limit(services: Services, claim: Claim, pause: Pause) -> str | None:

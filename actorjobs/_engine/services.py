@@ -9,7 +9,6 @@ from typing import Protocol, TypeVar
 
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.events import Events
-from actorjobs._engine.pauses import PendingPauses
 from actorjobs._jobs.dispatch.routing import Dispatcher
 from actorjobs._jobs.middleware import Hooks
 from actorjobs._jobs.policy import Guard
@@ -34,6 +33,16 @@ class Lookup(Protocol):
     ) -> Awaitable[ResultT]: ...
 
 
+class PendingPauses:
+    """The limit keys that this process is pausing. See `pauses`."""
+
+    def __init__(self) -> None:
+        self.keys: list[str] = []
+        """One entry per request, because requests for a key can overlap."""
+        self.releasers: list[Callable[[], Awaitable[None]]] = []
+        """A function per pool that releases its prefetched runs with these keys."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Services:
     """The application's jobs and hooks, and the services that dispatch and run them."""
@@ -45,7 +54,7 @@ class Services:
     random: Random
     store: Store
     look_up: Lookup
-    """The way to access the store between a claim and its settlement."""
+    """The way to read from the store, or to pause a limit, between a claim and its settlement."""
     notifier: Notifier
     events: Events
     tracer: Tracer

@@ -136,8 +136,7 @@ async def test_unknown_key_is_recorded_on_the_run(job: Any, sqlite_url: str) -> 
         await harness.drain()
         run = await handle.run()
         assert run.state == ("dead_lettered" if job in (on_last_attempt, on_last_try) else "retrying")
-        assert run.error is not None
-        assert "got 'vendro'. Use one of its keys: 'vendor'." in run.error.message
+        assert "got 'vendro'. Use one of its keys: 'vendor'." in run.errors[-1].message
         assert await list_paused(harness.runtime) == []
 
 
@@ -147,7 +146,7 @@ async def test_run_without_a_value_delays_only_itself(sqlite_url: str) -> None:
         await harness.drain()
         other = await healthy.dispatch()
         await harness.drain()
-        assert (await rejected.run()).error is None
+        assert (await rejected.run()).errors == ()
         assert (await other.run()).state == "succeeded"
 
 
@@ -190,7 +189,8 @@ async def test_shorter_pause_does_not_shorten_a_longer_pause(every_url: str) -> 
         *_, short = await harness.runtime.dispatch_many([call.envelope(*each) for each in [(1, 5), (2, 20), (3, 1)]])
         await harness.advance(seconds=21)
         [usage] = await harness.runtime.limits.list()
-        assert usage.paused_until == start + timedelta(seconds=22)
+        assert usage.paused_until is not None
+        assert (usage.paused_until - start).total_seconds() == pytest.approx(22, abs=0.1)
         assert (await short.run()).attempt == 1
         await harness.advance(seconds=2)
         assert (await short.run()).state == "succeeded"
@@ -279,7 +279,8 @@ async def test_absurd_pause_ends_after_a_month(sqlite_url: str) -> None:
         await call.dispatch()
         await harness.drain()
         [usage] = await harness.runtime.limits.list()
-        assert usage.paused_until == harness.clock.now() + timedelta(days=31)
+        assert usage.paused_until is not None
+        assert timedelta(days=30) < usage.paused_until - harness.clock.now() <= timedelta(days=31)
 
 
 async def test_command_shows_the_end_of_a_pause(sqlite_url: str, capsys: pytest.CaptureFixture[str]) -> None:

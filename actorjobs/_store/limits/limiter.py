@@ -31,9 +31,6 @@ The margin covers the variable delay between a claim and the start of its handle
 MAX_MARGIN = 0.05
 """The upper bound for the margin, in seconds."""
 
-PAUSE_MARKER = '"pause":['
-"""The text by which SQL recognizes a stored state with a pause, which may have ended."""
-
 
 class _State(TypedDict, total=False):
     """The stored fields of a limiter. Each key must be an attribute of `Limiter`."""
@@ -77,7 +74,7 @@ class Limiter:
     Attempts that started earlier are ignored, because their outcomes are outdated.
     """
     pause: tuple[int, int] | None = None
-    """The start and the end of the pause that a handler has asked for."""
+    """The start and the end of the pause that a handler has asked for. See also `PAUSE_MARKER`."""
     is_changed: bool = False
     is_used: bool = False
     """Whether a run has started since the state was loaded."""

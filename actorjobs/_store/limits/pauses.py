@@ -9,9 +9,10 @@ from sqlalchemy import Connection
 from actorjobs._jobs.options.limits import Rule
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.keys import KeyLocks, KeyRow, MissingKeys
-from actorjobs._store.limits.limiter import PAUSE_MARKER, Limiter
+from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.schema.columns import to_micros
 from actorjobs._store.schema.tables import limit_keys
+from actorjobs._store.sql.limits import PAUSE_MARKER
 
 
 def save_pauses(connection: Connection, locks: KeyLocks, pauses: Sequence[tuple[str, float]]) -> None:
