@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 from typing import Protocol, TypeVar
 
@@ -33,6 +33,16 @@ class Lookup(Protocol):
     ) -> Awaitable[ResultT]: ...
 
 
+class PendingPauses:
+    """The limit keys that this process is pausing. See `pauses`."""
+
+    def __init__(self) -> None:
+        self.keys: list[str] = []
+        """One entry per request, because requests for a key can overlap."""
+        self.releasers: list[Callable[[], Awaitable[None]]] = []
+        """A function per pool that releases its prefetched runs with these keys."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Services:
     """The application's jobs and hooks, and the services that dispatch and run them."""
@@ -44,9 +54,10 @@ class Services:
     random: Random
     store: Store
     look_up: Lookup
-    """The way to read from the store between a claim and its settlement."""
+    """The way to read from the store, or to pause a limit, between a claim and its settlement."""
     notifier: Notifier
     events: Events
     tracer: Tracer
     dispatcher: Dispatcher
     """The runtime itself, for handlers that dispatch."""
+    pauses: PendingPauses = field(default_factory=PendingPauses)
