@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.group_commit import LOCKED_SECONDS, Commit, GroupCommit, GroupCommitWriter, RetryItem
 from actorjobs._engine.handler_call import CANCEL_GRACE_SECONDS
+from actorjobs._engine.pauses import pause_limit
 from actorjobs._engine.poison import record_progress
 from actorjobs._engine.services import Services
 from actorjobs._jobs.durable.backend import Expiry
@@ -22,7 +23,7 @@ from actorjobs._jobs.durable.journal import Journal
 from actorjobs._jobs.handler.context import Signal
 from actorjobs._model.claims import Fence
 from actorjobs._model.durable import Entry, Snapshot, StepState, Wait, WaitResult
-from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._model.lifecycle import AttemptResult, Pause
 from actorjobs._model.poison import is_new_checkpoint
 from actorjobs._model.run import CancelReason, Run
 from actorjobs._model.streams import Segment
@@ -179,6 +180,9 @@ class StoredJournal:
 
     async def expect_crash(self, crash: Expiry) -> bool:
         return True  # `JournalServer` handles this request for a child process.
+
+    async def pause_limit(self, pause: Pause) -> str | None:
+        return await self._track(pause_limit(self._services, self._attempt.claim, pause))
 
     async def wait(self, wait: Wait) -> WaitResult | None:
         """Complete or register a wait. See `JournalBackend`.
