@@ -1,4 +1,4 @@
-"""Wake the callers that wait for a run to finish, as in `run.result()`."""
+"""Wake the callers that wait for a run to finish or change, as in `run.result()` and `run.events()`."""
 
 from __future__ import annotations
 
@@ -6,21 +6,25 @@ import asyncio
 import time
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
+from typing import TypeAlias
 
 from actorjobs._engine.events import TERMINAL_EVENTS, Subscriber
 from actorjobs._engine.occupant import current_occupant
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Observation, RunState
+from actorjobs._store.admin.stamps import RunStamp, has_changed
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._support.pacing import next_poll_time
 from actorjobs._tasks import Background, wait_for_event
 from actorjobs.errors import NoRuntime, StoreUnavailable
 
+_Wait: TypeAlias = asyncio.Future[RunStamp | None]
+
 
 class Results(Subscriber):
-    """The callers in this process that are waiting for runs to finish.
+    """The callers in this process that are waiting for runs to finish or change.
 
     Runs that finish in this process need no query. For the others, each wait has its own
     backoff, and the waits that are due together share a query.
@@ -29,7 +33,9 @@ class Results(Subscriber):
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
         self._clock = clock
-        self._waiting: dict[str, set[asyncio.Future[None]]] = {}
+        self._waiting: dict[str, set[_Wait]] = {}
+        self._seen: dict[_Wait, RunStamp | None] = {}
+        """The waits that any change ends, each with the last stamp that its caller has seen."""
         self._polls: dict[float, dict[str, float]] = {}
         """The runs of each upcoming poll by its time, each with the start of its latest wait."""
         self._has_new_poll = asyncio.Event()
@@ -78,28 +84,52 @@ class Results(Subscriber):
         Raises:
             NoRuntime: The runtime was closed.
         """
+        with self._open_wait(run_id, since) as future:
+            timers: list[Timer] = []
+            if timeout is not None:
+                timers.append(self._clock.call_later(timeout, future.cancel))
+                timers.append(
+                    future.get_loop().call_later(timeout, future.cancel)
+                )  # A virtual clock may never advance.
+            try:
+                await asyncio.wait({future})
+            finally:
+                for timer in timers:
+                    timer.cancel()
+        if future.cancelled():
+            return False
+        future.result()  # This raises if the runtime was closed.
+        return True
+
+    async def wait_for_change(self, run_id: str, seen: RunStamp | None, *, since: float) -> RunStamp | None:
+        """Wait until the run's stamp differs from `seen`, and return it if it is known.
+
+        Read the run after each call, and pass the stamp to the next call. Because the
+        stamp is older than the read, no change can fall between the two. Without a stamp,
+        the wait ends at the first poll that succeeds.
+
+        Raises:
+            NoRuntime: The runtime was closed.
+        """
+        with self._open_wait(run_id, since) as future:
+            self._seen[future] = seen
+            try:
+                return await future
+            finally:
+                del self._seen[future]
+
+    @contextmanager
+    def _open_wait(self, run_id: str, since: float | None) -> Generator[_Wait]:
+        """Include a run in the polls for the duration of a block."""
         self.check_open()
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[None] = loop.create_future()
+        future: _Wait = asyncio.get_running_loop().create_future()
         waiting = self._waiting.setdefault(run_id, set())
         waiting.add(future)
         now = time.monotonic()
-        if since is None:
-            since = now
-        self._schedule_poll(run_id, since, now)
-        timers: list[Timer] = []
-        if timeout is not None:
-            timers.append(self._clock.call_later(timeout, future.cancel))
-            timers.append(loop.call_later(timeout, future.cancel))  # A virtual clock may never advance.
+        self._schedule_poll(run_id, now if since is None else since, now)
         try:
-            await asyncio.wait({future})
-            if future.cancelled():
-                return False
-            future.result()  # This raises if the runtime was closed.
-            return True
+            yield future
         finally:
-            for timer in timers:
-                timer.cancel()
             waiting.discard(future)
             if not waiting and self._waiting.get(run_id) is waiting:
                 del self._waiting[run_id]
@@ -155,15 +185,28 @@ class Results(Subscriber):
             return
 
         run_ids = list(dict.fromkeys(run_id for run_id, _ in waits))
+        watched = [run_id for run_id in run_ids if any(wait in self._seen for wait in self._waiting[run_id])]
+        awaited = [run_id for run_id in run_ids if any(wait not in self._seen for wait in self._waiting[run_id])]
         try:
             with suppress(StoreUnavailable):
-                for run_id in await self._find_finished(run_ids):
-                    self._wake(run_id)
+                if awaited:
+                    for run_id in await self._find_finished(awaited):
+                        self._wake(run_id)
+                if watched:
+                    await self._wake_changed(watched)
         finally:
             now = time.monotonic()
             for run_id, since in waits:
                 if run_id in self._waiting:
                     self._schedule_poll(run_id, since, now)
+
+    async def _wake_changed(self, run_ids: list[str]) -> None:
+        stamps = await self._store.runs.stamps(run_ids)
+        for run_id in run_ids:
+            stamp = stamps.get(run_id)
+            for future in self._waiting.get(run_id, ()):
+                if future in self._seen and has_changed(self._seen[future], stamp) and not future.done():
+                    future.set_result(stamp)
 
     async def _find_finished(self, run_ids: list[str]) -> list[str]:
         """Return the runs that have finished, were deleted, or depend on a failed run."""

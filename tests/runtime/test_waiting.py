@@ -11,7 +11,6 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._admin import batches
-from actorjobs._admin.watch import waiting
 from actorjobs._engine import results
 from actorjobs._store.admin.runs import RunStore
 from actorjobs._support.pacing import MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, next_poll_time
@@ -72,7 +71,7 @@ async def test_old_wait_does_not_delay_a_new_one(
 ) -> None:
     # At its longest interval, no wait would ever poll.
     monkeypatch.setattr(results, "next_poll_time", partial(next_poll_time, max_interval=YEAR))
-    for module, name in ((waiting, "EVENT_POLL_SECONDS"), (batches, "EVENT_POLL_SECONDS"), (reader, "POLL_SECONDS")):
+    for module, name in ((batches, "EVENT_POLL_SECONDS"), (reader, "POLL_SECONDS")):
         monkeypatch.setattr(module, name, YEAR)
     async with aj.Runtime(store=sqlite_url, jobs=[noop]).client() as client, asyncio.timeout(TIMEOUT_SECONDS):
         slow = await noop.options(delay=3600).dispatch()

@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Collection, Generator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from threading import Barrier
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from anyio.from_thread import start_blocking_portal
 from asgiref.sync import async_to_sync
 from django.db import connection, connections, transaction
 from django.test import TestCase, TransactionTestCase
+from sqlalchemy import Engine, event
 
 import actorjobs as aj
 from actorjobs._runtime.framework_client import _deferred
+from actorjobs._store.admin.runs import RunStore
+from actorjobs._store.admin.stamps import RunStamp
 from actorjobs.integrations.django.runtime import runtime
 from tests.integrations.django.errands.tasks import add
 from tests.integrations.django.shop.jobs import (
@@ -30,7 +34,7 @@ from tests.integrations.django.shop.jobs import (
     extend_batch,
     report,
 )
-from tests.support.waiting import TIMEOUT_SECONDS
+from tests.support.waiting import TIMEOUT_SECONDS, until
 
 
 @aj.job("shop:undiscovered")
@@ -133,6 +137,30 @@ class Transactions(TransactionTestCase):
         assert [run.payload for run in list_runs(job=double.name)] == [{"n": 0}]
 
 
+async def list_events(run_id: str) -> list[str]:
+    return [entry.event async for entry in runtime.runs.events(run_id)]
+
+
+async def until_polls_are_shared(streams: int) -> None:
+    """Wait for consecutive polls that cover all streams, with no other statement between them."""
+    log: list[int | str] = []
+    stamps = RunStore.stamps
+
+    async def record_poll(self: RunStore, run_ids: Collection[str]) -> Mapping[str, RunStamp]:
+        log.append(len(run_ids))
+        return await stamps(self, run_ids)
+
+    def record_statement(*_: object) -> None:
+        log.append("statement")
+
+    event.listen(Engine, "before_cursor_execute", record_statement)
+    try:
+        with patch.object(RunStore, "stamps", record_poll):
+            await until(lambda: log[-6:] == [streams, "statement"] * 3)
+    finally:
+        event.remove(Engine, "before_cursor_execute", record_statement)
+
+
 class Following(TransactionTestCase):
     async def test_async_view_follows_runs_and_batches(self) -> None:
         run = await report.dispatch()
@@ -148,6 +176,32 @@ class Following(TransactionTestCase):
             for finished in (batch_id, empty.id):
                 assert [info async for info in runtime.batches.events(finished)][-1].ended_at is not None
         assert (await run.progress())["message"] == "halfway"
+
+    async def test_streams_of_async_views_share_one_poll(self) -> None:
+        runs = [await report.dispatch() for _ in range(4)]
+        leaving, *staying = (asyncio.create_task(list_events(run.id)) for run in runs)
+        await until_polls_are_shared(4)
+        leaving.cancel()
+        await until_polls_are_shared(3)
+        with worker():
+            assert await asyncio.gather(*staying) == [["accepted", "started", "progress", "succeeded"]] * 3
+
+    def test_streams_of_sync_views_share_one_poll(self) -> None:
+        def view(run_id: str) -> list[str]:
+            try:
+                return runtime.run_sync(partial(list_events, run_id))
+            finally:
+                connections.close_all()
+
+        run_ids = [report.dispatch_sync().id for _ in range(3)]
+        with ThreadPoolExecutor(3) as threads:
+            responses = threads.map(view, run_ids)
+            try:
+                async_to_sync(until_polls_are_shared)(3)
+            finally:
+                for run_id in run_ids:
+                    runtime.run_sync(partial(runtime.runs.cancel, run_id))
+            assert list(responses) == [["accepted", "canceled"]] * 3
 
     async def test_concurrent_async_clients(self) -> None:
         barrier = asyncio.Barrier(3)
