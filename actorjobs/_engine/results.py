@@ -13,7 +13,7 @@ from actorjobs._engine.occupant import current_occupant
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Observation, RunState
-from actorjobs._store.admin.stamps import RunStamp, has_changed
+from actorjobs._model.stamps import RunStamp, has_changed
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._support.pacing import next_poll_time
@@ -88,9 +88,8 @@ class Results(Subscriber):
             timers: list[Timer] = []
             if timeout is not None:
                 timers.append(self._clock.call_later(timeout, future.cancel))
-                timers.append(
-                    future.get_loop().call_later(timeout, future.cancel)
-                )  # A virtual clock may never advance.
+                # A virtual clock may never advance.
+                timers.append(future.get_loop().call_later(timeout, future.cancel))
             try:
                 await asyncio.wait({future})
             finally:

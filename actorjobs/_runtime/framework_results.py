@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from actorjobs._engine.results import Results
-from actorjobs._store.admin.stamps import RunStamp, has_changed
+from actorjobs._model.stamps import RunStamp, has_changed
 from actorjobs._store.store import Store
 from actorjobs._support.clock import Clock
 from actorjobs._support.framework_hooks import ThreadBridge

@@ -4,35 +4,16 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from sqlalchemy import Connection
 
 from actorjobs._model.run import RunState
+from actorjobs._model.stamps import RunStamp
 from actorjobs._store.dependencies.graph import find_failed_dependencies, find_pending_dependencies
 from actorjobs._store.schema.bulk import MAX_LIST_SIZE
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 from actorjobs._support.sequences import batched
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RunStamp:
-    """A value that changes whenever a run's event stream may have something to report.
-
-    The columns are compared but never parsed, so a corrupt row cannot fail a shared poll.
-    """
-
-    state: str
-    history: tuple[object, ...]
-    progress: tuple[object, ...]
-    link: RunStamp | None = None
-    """The stamp of the chain's current link, while the run is blocked."""
-    has_failed_dependency: bool = False
-
-
-def has_changed(seen: RunStamp | None, latest: RunStamp | None) -> bool:
-    """Return `True` if the stamps differ, or if the run was deleted or has become an alias."""
-    return latest is None or latest != seen
 
 
 def fetch_stamps(connection: Connection, syntax: SqlSyntax, run_ids: Iterable[str]) -> Mapping[str, RunStamp]:

@@ -11,8 +11,8 @@ from sqlalchemy import Engine, event
 
 import actorjobs as aj
 from actorjobs._engine import results
+from actorjobs._model.stamps import RunStamp
 from actorjobs._store.admin.runs import RunStore
-from actorjobs._store.admin.stamps import RunStamp
 from actorjobs._support.pacing import next_poll_time
 from tests.conftest import MakeRuntime
 from tests.support.waiting import until

@@ -20,9 +20,9 @@ from django.test import TestCase, TransactionTestCase
 from sqlalchemy import Engine, event
 
 import actorjobs as aj
+from actorjobs._model.stamps import RunStamp
 from actorjobs._runtime.framework_client import _deferred
 from actorjobs._store.admin.runs import RunStore
-from actorjobs._store.admin.stamps import RunStamp
 from actorjobs.integrations.django.runtime import runtime
 from tests.integrations.django.errands.tasks import add
 from tests.integrations.django.shop.jobs import (
