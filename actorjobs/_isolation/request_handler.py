@@ -105,6 +105,8 @@ class RequestHandler:
                 return {"runs": [to_json(run) for run in page], "cursor": cursor}
             case "get":
                 return to_json(await self._dispatcher.runs.get(request["run_id"]))
+            case "current":
+                return to_json(await self._dispatcher.runs.current(request["run_id"]))
             case "get_progress":
                 return await self._dispatcher.runs.progress(request["run_id"])
             case "wait":

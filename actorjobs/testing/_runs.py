@@ -15,6 +15,7 @@ from operator import attrgetter
 from typing import Any
 
 from actorjobs._admin.audit import describe_override
+from actorjobs._admin.diagnostics.cause import is_stopped
 from actorjobs._codec import decode, encode
 from actorjobs._jobs.dispatch.chain import find_foreign_links
 from actorjobs._jobs.dispatch.request import run_failed_error
@@ -295,6 +296,19 @@ class MemoryRuns:
 
     async def get(self, run_id: str) -> Run:
         return self[run_id].run
+
+    async def current(self, run_id: str) -> Run:
+        run = self[run_id].run
+        link = self._find_current(run_id)
+        if run.is_blocked and link.state is RunState.DEAD_LETTERED:
+            return link
+        link = run
+        while link.available_at >= BLOCKED_UNTIL:
+            pending = [other for other in self._dependencies(self[link.id]) if other.completed_at is None]
+            if len(pending) != 1:
+                break
+            [link] = pending
+        return run if run.state in TERMINAL and not is_stopped(link) else link
 
     async def wait(self, run_id: str, timeout: float | None = None) -> Run:
         """Return a finished run without waiting, because no worker would finish another."""

@@ -72,3 +72,8 @@ async def read_as_in_child(run_id: str, tenant: str | None) -> bool:
     with nullcontext() if tenant is None else aj.tenant(tenant), suppress(aj.errors.PolicyDenied):
         return bool(await read_key_in_child.handle(run_id).run())
     return False
+
+
+@aj.job("status:read_in_child", isolation="process")
+async def read_current_in_child(run_id: str) -> str:
+    return (await read_key_in_child.handle(run_id).current()).job

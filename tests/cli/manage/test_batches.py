@@ -50,8 +50,7 @@ def test_burst_worker_runs_dependents_and_batches_can_be_managed(shell: Shell, c
     assert [run["id"] for run in cli.json("runs", "list", "--batch", batch, "--state", "dead_lettered")["runs"]] == [
         dead["id"]
     ]
-    [dependencies] = [finding for finding in cli.json("doctor")["findings"] if finding["check"] == "dependencies"]
-    assert dependencies["message"].startswith("1 run blocked by ")
+    assert sum(finding["message"].endswith(", blocking 1 other run") for finding in cli.json("doctor")["findings"]) == 1
     status, output, _ = cli("runs", "explain", last)
     assert (status, "which was dead-lettered. Recover it as `actorjobs runs explain" in output) == (0, True)
     [canceled] = cli.json("batches", "cancel", batch, "--reason", "enough")

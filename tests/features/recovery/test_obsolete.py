@@ -116,8 +116,9 @@ async def test_doctor_and_errors_do_not_advise_retrying_an_obsolete_run(shop: Sh
     await shop.work()
     [group] = await shop.runtime.errors.list()
     assert group.remedies == ()
-    [finding] = [finding for finding in await shop.runtime.diagnose() if finding.check == "dependencies"]
-    assert f"runs replay {old.id} --force" in finding.advice
+    [finding] = [finding for finding in await shop.runtime.diagnose() if finding.check == "dead letters"]
+    assert f"runs explain {old.id}" in finding.advice
+    assert "errors retry" not in finding.advice
 
 
 async def test_child_that_its_parent_continued_without_needs_force(shop: Shop) -> None:

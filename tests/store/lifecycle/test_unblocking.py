@@ -292,18 +292,17 @@ async def test_dependency_that_is_replayed_just_before_its_lock_cancels_nothing(
 # Queries
 
 
-async def test_only_blocked_dependents_of_dead_letters_are_stuck(store: Store, foreign: Store) -> None:
+async def test_only_blocked_dependents_of_dead_letters_are_counted(store: Store, foreign: Store) -> None:
     dead = await create_run_in(store, RunState.DEAD_LETTERED)
     [waiting] = await insert_runs(store, envelope())
-    canceled, *stuck, _ = await insert_runs(store, after(dead.id), after(dead.id), after(dead.id), after(waiting))
+    canceled, direct, _, _ = await insert_runs(store, after(dead.id), after(dead.id), after(dead.id), after(waiting))
+    await insert_runs(store, after(direct))
     await cancel_run(store, canceled)
-    expected = [
-        Dependency(run_id=run_id, depends_on_id=dead.id, is_batch=False, name=JOB, state="dead_lettered")
-        for run_id in stuck
-    ]
-    assert await store.dependencies.list_stuck(10) == expected
-    assert await store.dependencies.list_stuck(1) == expected[:1]
-    assert await foreign.dependencies.list_stuck(10) == []
+    [blockage] = await store.dependencies.list_blockages(10, 10)
+    assert (blockage.job, blockage.example, blockage.blocked, blockage.is_exact) == (JOB, dead.id, 3, True)
+    [blockage] = await store.dependencies.list_blockages(10, 2)
+    assert (blockage.blocked, blockage.is_exact) == (2, False)
+    assert await foreign.dependencies.list_blockages(10, 10) == []
 
 
 async def test_dependency_on_a_batch_is_listed_with_its_name_and_state(store: Store) -> None:
