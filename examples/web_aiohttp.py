@@ -42,7 +42,7 @@ async def create_order_in_thread(request: web.Request) -> web.Response:
 async def get_run(request: web.Request) -> web.Response:
     run_id = request.match_info["id"]
     try:
-        run = await runtime.runs.get(run_id)
+        run = await runtime.runs.current(run_id)
     except (aj.RunNotFound, aj.PolicyDenied):  # Don't reveal that another tenant's run exists.
         raise web.HTTPNotFound(text=f"Run {run_id} does not exist.") from None
     return web.json_response({"state": run.state, "tenant": run.tenant, "trace": run.trace_id, "result": run.result})

@@ -76,7 +76,7 @@ def create_order_in_thread(order: Order) -> dict[str, str]:
 @app.get("/runs/{run_id}")
 async def get_run(run_id: str) -> dict[str, Any]:
     try:
-        run = await runtime.runs.get(run_id)
+        run = await runtime.runs.current(run_id)
     except (aj.RunNotFound, aj.PolicyDenied):  # Don't reveal that another tenant's run exists.
         raise HTTPException(404, f"Run {run_id} does not exist.") from None
     return {"state": run.state, "tenant": run.tenant, "trace": run.trace_id, "result": run.result}

@@ -47,7 +47,7 @@ def create_order_in_thread(request: Request) -> JSONResponse:
 async def get_run(request: Request) -> JSONResponse:
     run_id = request.path_params["id"]
     try:
-        run = await runtime.runs.get(run_id)
+        run = await runtime.runs.current(run_id)
     except (aj.RunNotFound, aj.PolicyDenied):  # Don't reveal that another tenant's run exists.
         return JSONResponse({"error": f"Run {run_id} does not exist."}, status_code=404)
     return JSONResponse({"state": run.state, "tenant": run.tenant, "trace": run.trace_id, "result": run.result})

@@ -18,14 +18,14 @@ MayFollow: TypeAlias = Callable[[Run, Run], Awaitable[bool]]
 
 async def find_current(store: Store, run: Run, may_follow: MayFollow) -> Run:
     """Return the first link of a run's chain that has not succeeded, or else the last. See `Runs.current`."""
-    run = await _follow_successors(store, run, may_follow)
+    run = await follow_successors(store, run, may_follow)
     seen = {run.id}
     while run.available_at >= BLOCKED_UNTIL:  # A run keeps this value if it ends while blocked.
         link = await _find_earlier_link(store, run, may_follow)
         if link is None or link.id in seen:
             break
         seen.add(link.id)
-        link = await _follow_successors(store, link, may_follow)
+        link = await follow_successors(store, link, may_follow)
         if link.state is RunState.SUCCEEDED:
             # The link succeeded after the search had found it. Returning it would report an
             # unfinished chain as succeeded, so search again from the run's new state.
@@ -51,7 +51,8 @@ async def _find_earlier_link(store: Store, run: Run, may_follow: MayFollow) -> R
     return link if link is not None and await may_follow(run, link) else None
 
 
-async def _follow_successors(store: Store, run: Run, may_follow: MayFollow) -> Run:
+async def follow_successors(store: Store, run: Run, may_follow: MayFollow) -> Run:
+    """Return the last run that does the work of a failed run, or the run itself."""
     seen = {run.id}  # Corrupt rows can form a cycle.
     while run.state is not RunState.SUCCEEDED and run.replayed_as and run.replayed_as not in seen:
         seen.add(run.replayed_as)

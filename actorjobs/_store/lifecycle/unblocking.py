@@ -36,6 +36,7 @@ from actorjobs._store.dependencies.batches import (
     perform_actions,
     resume_batches,
 )
+from actorjobs._store.dependencies.blockages import Blockage, find_blockages
 from actorjobs._store.dependencies.duplicate_waits import WAITS_FOR_DUPLICATE, find_waiting_runs
 from actorjobs._store.dependencies.graph import (
     BATCH_SIZE,
@@ -372,12 +373,9 @@ class DependencyStore(Repository):
         return find_canceled_links(connection, run_id)
 
     @reads
-    def list_stuck(self, connection: Connection, limit: int) -> Sequence[Dependency]:
-        """Return the dependencies in which a dead-lettered run blocks another run."""
-        in_namespace = upstream_runs.c.namespace == self._context.namespace
-        is_dead = in_namespace, upstream_runs.c.state == RunState.DEAD_LETTERED.value
-        is_still_blocked = dependencies.c.dependent_id.in_(select(runs.c.id).where(*IS_BLOCKED))
-        return _fetch_dependencies(connection, _DEPENDENCIES.where(*is_dead, is_still_blocked).limit(limit))
+    def list_blockages(self, connection: Connection, max_causes: int, max_runs: int) -> Sequence[Blockage]:
+        """Count the runs that dead letters block, by error group."""
+        return find_blockages(connection, self._context.namespace, max_causes, max_runs)
 
 
 def _filter_referenced(ended: Collection[str], first_ids: Sequence[Any]) -> Collection[str]:
