@@ -1,6 +1,6 @@
 """Pause a limit at the request of a handler or a step, as in `Snooze(30, pause="crm")`.
 
-The pause is written at once, in a transaction of its own, and every later claim honors it.
+The pause is written immediately, in a transaction of its own, and every later claim honors it.
 
 Runs that were claimed earlier are the difficulty. A pool of short runs prefetches several
 per actor, and each of them would call the service that has just asked for a break. A key

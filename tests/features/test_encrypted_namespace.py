@@ -32,7 +32,7 @@ async def listen(ctx: aj.DurableContext) -> None: ...
 
 @aj.job("guarded:public", encrypt=False)
 async def public() -> dict[str, str]:
-    return {"to": "nobody"}
+    return {"to": "absent"}
 
 
 @aj.job("guarded:parent", encrypt=False, retry=aj.Retry(2, aj.Fixed(1)))
@@ -161,7 +161,7 @@ async def test_other_namespaces_are_unaffected(with_keys: OpenRuntime) -> None:
     assert (await is_refused(with_keys), await is_refused(with_keys, namespace="other")) == (True, False)
 
 
-async def test_having_a_key_locks_nobody_out_until_it_is_used(with_keys: OpenRuntime) -> None:
+async def test_having_a_key_locks_no_process_out_until_it_is_used(with_keys: OpenRuntime) -> None:
     assert not await is_refused(with_keys)
     async with with_keys(KEY).client() as runtime:
         [run] = await runtime.runs.list()
@@ -224,7 +224,7 @@ async def test_worker_without_a_key_leaves_work_to_others(with_keys: OpenRuntime
         assert [run.job for run in await runtime.runs.list(state="succeeded")] == [public.name] * 2
         runs = await runtime.runs.list()
         assert (len(runs), {run.failures for run in runs}, await has_leaked(runtime)) == (8, {0}, False)
-        assert "nobody" not in str((await runtime.runs.get(link.id)).payload)
+        assert "absent" not in str((await runtime.runs.get(link.id)).payload)
     async with with_keys(KEY, schedules=declared) as runtime:
         await clock.advance(minutes=2)
         assert len(await runtime.runs.list(state="succeeded", job=mail.name)) == 6

@@ -100,7 +100,9 @@ async def list_tenants(
     guard = services.guard
     where = await authorize_listing(guard, scope)
     backlog = await count_runs(replace(where, tenant=None))
-    settings = await services.store.tenants.settings() if await guard.may_list("limit", None) else {}
+    settings: Mapping[str, LimitSetting] = {}
+    if await guard.may_list("limit", None):
+        settings = await services.store.tenants.settings()
     counts = _select_tenants(backlog.tenants, settings, where)
 
     # A policy may be slow, so stop asking it once the page is full.

@@ -41,7 +41,7 @@ Modules:
     notifier: Assemble the other modules into a `Notifier`. Start reading here.
     topology, declaration: Describe and declare the work queues, the delay queues, and
         the rejected-messages queue.
-    membership: Refuse to consume beside the workers of another store.
+    membership: Refuse to consume alongside the workers of another store.
     notifications: Publish one notification per run, within a budget and without
         confirms.
     confirms: Publish job messages and rejected copies, with confirms.

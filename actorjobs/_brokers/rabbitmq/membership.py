@@ -8,7 +8,7 @@ store, and RabbitMQ refuses to redeclare an exchange with another value. The que
 to the connection that consumes, so the exchange disappears with the last worker, even
 after a crash. Unlike a classic queue, an exchange also survives the loss of any one node.
 
-Two stores may start at once. A worker declares the exchange, binds its queue, and then
+Two stores may start concurrently. A worker declares the exchange, binds its queue, and then
 declares the exchange again. Until the binding exists, the exchange can be deleted and
 replaced by that of another store, so only the second declaration counts. From then on,
 the binding keeps the exchange in place. A worker that finds itself bound to another

@@ -76,7 +76,7 @@ async def test_dead_letter_that_cannot_compensate_needs_force(
     shop: Shop, caplog: pytest.LogCaptureFixture, item: str, shield: bool
 ) -> None:
     handle = await shop.fail(saga.dispatch(shield), item)
-    if not shield:  # A shielded step would succeed now, but must not be tried again.
+    if not shield:  # A shielded step would succeed now, but must not be retried.
         failing.add(item)
     await handle.cancel()
     await shop.work()
