@@ -163,10 +163,10 @@ def as_job_rule(rule: Unique) -> Unique:
 
 
 def as_dispatch_rule(rule: Unique, declared: Unique | None) -> Unique:
-    """Return the rule of a dispatch, which gets the job's default if the job keeps the latest by the same fields."""
-    if declared is None or not _is_latest(declared) or declared.by != rule.by or not _may_change_while(rule):
+    """Return the rule of a dispatch, which gets the job's default if the job has one for the same fields."""
+    if declared is None or not (_is_latest(declared) and _may_change_while(declared)):
         return rule
-    return _while_queued(rule)
+    return _while_queued(rule) if declared.by == rule.by and _may_change_while(rule) else rule
 
 
 def _may_change_while(rule: Unique) -> bool:
@@ -174,7 +174,9 @@ def _may_change_while(rule: Unique) -> bool:
 
 
 def _while_queued(rule: Unique) -> Unique:
-    return Unique(rule.by, while_="queued", on_conflict=rule.on_conflict, max_wait=rule.max_wait)
+    queued = Unique(rule.by, on_conflict=rule.on_conflict, max_wait=rule.max_wait)
+    set_fields(queued, while_="queued")  # This still counts as the default.
+    return queued
 
 
 def _is_latest(rule: Unique) -> bool:
