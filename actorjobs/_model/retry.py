@@ -345,7 +345,7 @@ class UnknownLimit(RetryLater):
 def find_pause(error: BaseException) -> Pause | None:
     """Return the pause that an error asks for, directly or alone in an exception group."""
     cause = sole_error(error)
-    if isinstance(cause, Snooze | RetryLater) and cause.pause is not None:
+    if isinstance(cause, Snooze | RetryLater) and isinstance(cause.pause, str):  # A subclass may use the name.
         return Pause(cause.pause, cause.delay)
     return None
 
