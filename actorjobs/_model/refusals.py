@@ -44,6 +44,10 @@ CANCELING = Refusal(
     "It failed while it was being canceled. Use `runs retry` to finish the cancellation, "
     "or replay it by its ID to undo the cancellation."
 )
+INTERRUPTED = Refusal(
+    "It was canceled while it was handling a failure, and a retry would perform the rest of that block. "
+    "To do so, use `runs retry` with its ID. To drop it, use `runs cancel --force`."
+)
 AWAITED_RUN_FAILED = Refusal("A run that it awaited has failed, and must be recovered first.")
 JOURNAL = Refusal("Its journal, or that of a related run, does not allow this command.")
 NEEDS_JOB = Refusal("It could overwrite a newer payload, unless you pass --app or register its job.")

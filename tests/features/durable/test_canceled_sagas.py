@@ -275,6 +275,7 @@ async def test_rollback_that_waits_first_is_a_dead_letter(every_url: str, operat
             message = (await handle.run()).errors[-1].message
             assert "runs retry" in message
             assert "force=True" in message
+        assert (await harness.runtime.runs.retry_many(state="dead_lettered")).done == 0
         await (harness.runtime.runs.retry(handle.id) if way_out == "retry" else handle.cancel(force=True))
         await harness.advance(hours=1)
         assert ((await handle.run()).state, "refund" in done) == ("canceled", way_out == "retry")
