@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
 from sqlalchemy import CompoundSelect, Connection, Select, case, func, select, union_all
 
-from actorjobs._jobs.limits.partition_key import PartitionKey, limit_name
+from actorjobs._jobs.limits.partition_key import PartitionKey, limit_key, limit_name
+from actorjobs._jobs.options.limits import Rule, override_rule
 from actorjobs._model.run import Run, RunFilter
 from actorjobs._store.context import Repository, reads
-from actorjobs._store.limits.overrides import load_settings
+from actorjobs._store.limits.overrides import load_overrides, load_settings
+from actorjobs._store.limits.pauses import find_paused_keys
 from actorjobs._store.reports import LimitSetting
 from actorjobs._store.schema.columns import force_index, unindexed
 from actorjobs._store.schema.tables import RUNNING_SQL, WAITING_SQL, as_indexed, runs
@@ -41,7 +43,7 @@ class TenantBacklog:
 
 @dataclass(frozen=True, slots=True)
 class RunsAhead:
-    """The due runs that precede a run in its partition."""
+    """The due runs that precede a run."""
 
     by_tenant: Counter[str] = field(default_factory=Counter[str])
     """The empty name stands for the runs without a tenant."""
@@ -58,6 +60,15 @@ class _Group(TypedRow):
     running: int
     due: int
     oldest_due_at: datetime | None
+
+
+@dataclass(frozen=True)
+class _DueRun(TypedRow):
+    """A due run in the queue of the run that is explained."""
+
+    tenant: str
+    partition_key: str
+    is_ahead: int
 
 
 class TenantStore(Repository):
@@ -129,3 +140,52 @@ class TenantStore(Repository):
             by_tenant.update(map(str, connection.scalars(query.limit(limit - by_tenant.total()))))
         has_fairness_key = PartitionKey.parse(partition_key).fairness_key is not None
         return RunsAhead(by_tenant, is_fair=has_fairness_key or context.partitions.is_fair(run.queue))
+
+    @reads
+    def count_competitors(
+        self, connection: Connection, run: Run, ahead: RunsAhead, exhausted: Collection[str], limit: int
+    ) -> RunsAhead:
+        """Count the due runs that precede this run in any partition, and are neither paused nor parked.
+
+        If the run waits for `exhausted` limit keys, only the runs that need one of them count.
+
+        Returns:
+            The counts. If the queue is fair, or has more than `limit` due runs, they are
+            those of `ahead`, without the paused tenants.
+        """
+        overrides = load_overrides(connection, self._context.namespace)
+        paused_keys = find_paused_keys(connection, self._context)
+
+        def is_paused(key: str) -> bool:
+            rule = override_rule(overrides.get(limit_name(key), Rule()), overrides.get(key))
+            return key in paused_keys or bool(rule.is_paused) or rule.concurrency == 0
+
+        def competes(partition: PartitionKey) -> bool:
+            if partition.is_parked or any(map(is_paused, partition.limit_keys)):
+                return False
+            return not exhausted or any(key in exhausted for key in partition.limit_keys)
+
+        by_tenant = ahead.by_tenant
+        # The index is in the order of partitions, so a part of the queue is no fair sample.
+        if not ahead.is_fair and len(due := self._read_due(connection, run, limit + 1)) <= limit:
+            by_tenant = Counter(
+                str(row.tenant) for row in due if row.is_ahead and competes(PartitionKey.parse(str(row.partition_key)))
+            )
+        # A run gets its tenant's key only when a worker notices the pause.
+        active = {
+            name: count for name, count in by_tenant.items() if not (name and is_paused(limit_key("tenant", name)))
+        }
+        return RunsAhead(Counter(active), ahead.is_fair)
+
+    def _read_due(self, connection: Connection, run: Run, limit: int) -> list[_DueRun]:
+        """Read up to `limit` due runs of this run's queue."""
+        is_earlier = (runs.c.priority == run.priority) & (runs.c.available_at < run.available_at)
+        due = _DueRun.select(runs, is_ahead=case(((runs.c.priority > run.priority) | is_earlier, 1), else_=0))
+        due = due.where(*self._context.is_waiting_in(run.queue), runs.c.available_at <= self._context.now(connection))
+        # The runs that are not due have no partition. Listing the priorities lets the index skip them.
+        is_unpartitioned = (runs.c.partition_key == "") & runs.c.priority.in_(range(10))
+        rows: list[_DueRun] = []
+        for condition in (is_unpartitioned, runs.c.partition_key > ""):
+            query = force_index(due.where(condition), runs, "actorjobs_runs_due").limit(limit - len(rows))
+            rows += _DueRun.read_all(connection.execute(query).mappings())
+        return rows
