@@ -17,7 +17,7 @@ from actorjobs._cli.confirm import change, confirm, print_notes, report_result, 
 from actorjobs._cli.connection import JsonOption, Yes, with_client, with_creating_client
 from actorjobs._cli.fitted_table import Column, print_list
 from actorjobs._cli.manage.limits import Concurrency, Rate, Reason, parse_limit, print_limits
-from actorjobs._cli.output import print_error, print_json, print_result
+from actorjobs._cli.output import format_time, print_error, print_json, print_result
 from actorjobs._cli.selection import Selection
 from actorjobs._jobs.limits.partition_key import limit_key
 from actorjobs._jobs.options.spec import check_tenant
@@ -63,7 +63,8 @@ async def list_tenants(
 
 def _format_row(tenant: TenantInfo) -> tuple[object, ...]:
     oldest_wait = format_duration(tenant.oldest_age) if tenant.ready else ""
-    paused = "yes" if tenant.is_paused else ""
+    pauses = [f"{pause.limit} until {format_time(pause.until, 'seconds')}" for pause in tenant.handler_pauses]
+    paused = ", ".join(["yes", *pauses] if tenant.is_paused else pauses)
     return tenant.name, oldest_wait, tenant.ready, tenant.running, tenant.scheduled, paused, tenant.cap, tenant.reason
 
 

@@ -10,12 +10,12 @@ from typing import Any
 
 from sqlalchemy import CompoundSelect, Connection, Select, case, func, select, union_all
 
-from actorjobs._jobs.limits.partition_key import PartitionKey, limit_key, limit_name
+from actorjobs._jobs.limits.partition_key import PartitionKey, limit_key, limit_name, shorten_key
 from actorjobs._jobs.options.limits import Rule, override_rule
 from actorjobs._model.run import Run, RunFilter
 from actorjobs._store.context import Repository, reads
 from actorjobs._store.limits.overrides import load_overrides, load_settings
-from actorjobs._store.limits.pauses import find_paused_keys
+from actorjobs._store.limits.pauses import find_paused_keys, find_pauses
 from actorjobs._store.reports import LimitSetting
 from actorjobs._store.schema.columns import force_index, unindexed
 from actorjobs._store.schema.tables import RUNNING_SQL, WAITING_SQL, as_indexed, runs
@@ -39,6 +39,8 @@ class TenantBacklog:
 
     counted_at: datetime
     tenants: Mapping[str, TenantCounts]
+    paused_keys: Mapping[str, Collection[str]]
+    """The keys of each tenant's runs that a handler had paused, and whose value is that tenant."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +73,12 @@ class _DueRun(TypedRow):
     is_ahead: int
 
 
+def match_keys(tenant: str, names: Collection[str]) -> set[str]:
+    """Return the keys that the limits with these names would have for a tenant, if they were by tenant."""
+    keys = {limit_key(name, tenant) for name in names}
+    return keys.union(map(shorten_key, keys))
+
+
 class TenantStore(Repository):
     """The repository behind `store.tenants`."""
 
@@ -95,11 +103,28 @@ class TenantStore(Repository):
                 counts.oldest_age = max((now - (group.oldest_due_at or now)).total_seconds(), 0.0)
         # As a condition in the query, this would attract the index of tenants, which includes finished runs.
         tenants.pop("", None)
-        return TenantBacklog(now, tenants)
+        return TenantBacklog(now, tenants, self._find_paused_keys(connection, where, tenants))
+
+    def _find_paused_keys(
+        self, connection: Connection, where: RunFilter, tenants: Collection[str]
+    ) -> dict[str, set[str]]:
+        """Return `TenantBacklog.paused_keys`. No run is read unless a paused key has a tenant's name."""
+        paused = find_paused_keys(connection, self._context)
+        names = set(map(limit_name, paused))
+        candidates = {tenant: keys for tenant in tenants if (keys := paused & match_keys(tenant, names))}
+        found: dict[str, set[str]] = {}
+        if not candidates:
+            return found
+        partitions: Select[Any] = select(runs.c.tenant, runs.c.partition_key).distinct()
+        for query in self._select_unfinished(partitions.where(unindexed(runs.c.partition_key != "")), where):
+            for tenant, partition_key in connection.execute(query):
+                if tenant in candidates:
+                    keys = candidates[tenant].intersection(PartitionKey.parse(str(partition_key)).limit_keys)
+                    found.setdefault(tenant, set()).update(keys)
+        return found
 
     def _select_groups(self, where: RunFilter, now: datetime) -> CompoundSelect[Any]:
         """Build a single statement, because a run could start between two statements."""
-        context = self._context
         is_due = runs.c.available_at <= now
         groups = _Group.select(
             runs,
@@ -108,12 +133,21 @@ class TenantStore(Repository):
             due=func.count(case((is_due, 1))),
             oldest_due_at=func.min(case((is_due, runs.c.available_at))),
         )
-        groups = groups.where(runs.c.namespace == context.namespace).group_by(runs.c.tenant)
+        return union_all(*self._select_unfinished(groups.group_by(runs.c.tenant), where))
+
+    def _select_unfinished(self, query: Select[Any], where: RunFilter) -> tuple[Select[Any], Select[Any]]:
+        """Restrict a query to the matching waiting runs, and to the matching running runs."""
+        query = query.where(runs.c.namespace == self._context.namespace)
         if where != RunFilter():
-            groups = groups.where(unindexed(build_condition(context, where)))
+            query = query.where(unindexed(build_condition(self._context, where)))
         # MySQL has no partial indexes, so only an index that starts with the state skips finished runs.
-        groups = force_index(groups, runs, "actorjobs_runs_listed")
-        return union_all(groups.where(as_indexed(WAITING_SQL)), groups.where(as_indexed(RUNNING_SQL)))
+        query = force_index(query, runs, "actorjobs_runs_listed")
+        return query.where(as_indexed(WAITING_SQL)), query.where(as_indexed(RUNNING_SQL))
+
+    @reads
+    def pauses(self, connection: Connection) -> Mapping[str, datetime]:
+        """Return the end of each pause that a handler has asked for, by limit key."""
+        return find_pauses(connection, self._context)
 
     @reads
     def settings(self, connection: Connection) -> Mapping[str, LimitSetting]:

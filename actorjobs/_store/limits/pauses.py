@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import datetime
 
 from sqlalchemy import Connection
 
@@ -10,7 +11,7 @@ from actorjobs._jobs.options.limits import Rule
 from actorjobs._store.context import StoreContext
 from actorjobs._store.limits.keys import KeyLocks, KeyRow, MissingKeys
 from actorjobs._store.limits.limiter import Limiter
-from actorjobs._store.schema.columns import to_micros
+from actorjobs._store.schema.columns import from_micros, to_micros
 from actorjobs._store.schema.tables import limit_keys
 from actorjobs._store.sql.limits import PAUSE_MARKER
 
@@ -32,10 +33,16 @@ def save_pauses(connection: Connection, locks: KeyLocks, pauses: Sequence[tuple[
 
 def find_paused_keys(connection: Connection, context: StoreContext) -> set[str]:
     """Return the keys whose pause has not ended."""
+    return set(find_pauses(connection, context))
+
+
+def find_pauses(connection: Connection, context: StoreContext) -> dict[str, datetime]:
+    """Return the end of each pause that is in effect, by limit key."""
     has_pause = limit_keys.c.state.contains(PAUSE_MARKER, autoescape=True)
     query = KeyRow.select(limit_keys).where(limit_keys.c.namespace == context.namespace, has_pause)
     rows = KeyRow.read_all(connection.execute(query).mappings())
     if not rows:
-        return set()
+        return {}
     now = to_micros(context.now(connection))
-    return {row.name for row in rows if Limiter.load(Rule(), row.state, now=now).pause is not None}
+    pauses = {row.name: Limiter.load(Rule(), row.state, now=now).pause for row in rows}
+    return {key: from_micros(pause[1]) for key, pause in pauses.items() if pause is not None}

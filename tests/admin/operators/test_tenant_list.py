@@ -7,8 +7,11 @@ from collections.abc import AsyncGenerator
 import pytest
 
 import actorjobs as aj
+from actorjobs._jobs.limits.partition_key import limit_key
 from actorjobs._jobs.options.limits import Rule
 from actorjobs._jobs.tenant import request_tenant
+from actorjobs._model.run import RunFilter
+from actorjobs._runtime.internals import get_store
 from actorjobs._runtime.runtime import get_admin
 from tests.conftest import MakeRuntime
 
@@ -73,3 +76,46 @@ async def test_policy_hides_tenants_and_limits(make_runtime: MakeRuntime, clock:
         assert (acme.name, acme.rule) == ("acme", Rule())
         with request_tenant(None), pytest.raises(aj.errors.PolicyDenied):
             await list_names(guarded)
+
+
+@aj.job("crm:sync", limits=aj.Concurrency(1, by="tenant", key="crm"))
+async def sync() -> None: ...
+
+
+@aj.job("crm:bill", limits=aj.Concurrency(1, by="account", key="billing"))
+async def bill(account: str) -> None: ...
+
+
+async def list_pauses(runtime: aj.Runtime, job: str | None = None) -> dict[str, list[str]]:
+    page = await get_admin(runtime).tenants.list_page(limit=10, scope=RunFilter(job=job))
+    return {info.name: [pause.limit for pause in info.handler_pauses] for info in page.tenants if info.handler_pauses}
+
+
+@pytest.mark.parametrize("name", ["acme", "x" * 100])
+async def test_handler_pause_is_listed_until_it_ends(
+    make_runtime: MakeRuntime, clock: aj.VirtualClock, name: str
+) -> None:
+    async with make_runtime(sync, report, clock=clock).client() as runtime:
+        await sync.options(tenant=name).dispatch()
+        await report.options(tenant=name).dispatch()
+        await sync.options(tenant="globex").dispatch()
+        await get_store(runtime).limits.pause([(limit_key("crm", name), 600)])
+        assert await list_pauses(runtime) == await list_pauses(runtime, job="crm:sync") == {name: ["crm"]}
+        assert await list_pauses(runtime, job="orders:report") == {}
+        with aj.tenant("globex"):
+            assert await list_pauses(runtime) == {}
+        async with make_runtime(clock=clock).client() as without_jobs:
+            assert await list_pauses(without_jobs) == {name: ["crm"]}
+        await clock.advance(601)
+        assert await list_pauses(runtime) == {}
+
+
+async def test_key_of_another_field_is_not_a_tenants(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(bill).client() as runtime:
+        await bill.options(tenant="globex").dispatch("acme")
+        await bill.options(tenant="acme").dispatch("globex")
+        await get_store(runtime).limits.pause([("billing=acme", 600), ("billing=globex", 600)])
+        async with make_runtime().client() as without_jobs:
+            assert await list_pauses(without_jobs) == {}
+        await bill.options(tenant="acme").dispatch("acme")
+        assert await list_pauses(runtime) == {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import re
 from collections.abc import AsyncGenerator
+from datetime import datetime
 from typing import Any
 
 import httpx
@@ -12,6 +13,7 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._jobs.options.limits import Rule
+from actorjobs._runtime.internals import get_store
 from actorjobs.web import Dashboard, User
 from tests.web.conftest import MARKUP, Order, make_browser, order, slow
 
@@ -137,3 +139,20 @@ async def test_page_links_to_the_next_page(browser: httpx.AsyncClient, monkeypat
     assert ("globex" in first, "acme" in first, 'href="/tenants?offset=1"' in first) == (True, False, True)
     last = (await browser.get("/tenants?offset=1")).text
     assert ("globex" in last, "acme" in last, "Next page" in last) == (False, True, False)
+
+
+async def test_handler_pause_is_shown_without_a_resume_button(runs_url: str, clock: aj.VirtualClock) -> None:
+    @aj.job("crm:sync", limits=aj.Concurrency(1, by="tenant", key="crm"))
+    async def sync() -> None: ...
+
+    async with aj.Runtime(store=runs_url, jobs=[sync], clock=clock).client() as runtime:
+        browser = make_browser(Dashboard(runtime, authorize=lambda request: USERS["operator"]))
+        await sync.options(tenant="acme", delay=600).dispatch()
+        assert (await list_tenants(browser))["acme"]["handler_pauses"] == []
+        await get_store(runtime).limits.pause([("crm=acme", 600)])
+        [pause] = (await list_tenants(browser))["acme"]["handler_pauses"]
+        [limit] = await get_store(runtime).limits.usage(["crm=acme"])
+        assert (pause["limit"], datetime.fromisoformat(pause["until"])) == ("crm", limit.paused_until)
+        page = (await browser.get("/tenants")).text
+        assert "A handler has paused <bdi>crm</bdi> until" in page
+        assert "Resume acme" not in page
