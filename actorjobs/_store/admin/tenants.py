@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
 from sqlalchemy import CompoundSelect, Connection, Select, case, func, select, union_all
 
-from actorjobs._jobs.limits.partition_key import PartitionKey, limit_name
+from actorjobs._jobs.limits.partition_key import PartitionKey, limit_key, limit_name, shorten_key
+from actorjobs._jobs.options.limits import Rule, override_rule
 from actorjobs._model.run import Run, RunFilter
 from actorjobs._store.context import Repository, reads
-from actorjobs._store.limits.overrides import load_settings
+from actorjobs._store.limits.overrides import load_overrides, load_settings
+from actorjobs._store.limits.pauses import find_paused_keys, find_pauses
 from actorjobs._store.reports import LimitSetting
 from actorjobs._store.schema.columns import force_index, unindexed
 from actorjobs._store.schema.tables import RUNNING_SQL, WAITING_SQL, as_indexed, runs
@@ -37,11 +39,13 @@ class TenantBacklog:
 
     counted_at: datetime
     tenants: Mapping[str, TenantCounts]
+    paused_keys: Mapping[str, Collection[str]]
+    """The keys of each tenant's runs that a handler had paused, and whose value is that tenant."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunsAhead:
-    """The due runs that precede a run in its partition."""
+    """The due runs that precede a run."""
 
     by_tenant: Counter[str] = field(default_factory=Counter[str])
     """The empty name stands for the runs without a tenant."""
@@ -58,6 +62,21 @@ class _Group(TypedRow):
     running: int
     due: int
     oldest_due_at: datetime | None
+
+
+@dataclass(frozen=True)
+class _DueRun(TypedRow):
+    """A due run in the queue of the run that is explained."""
+
+    tenant: str
+    partition_key: str
+    is_ahead: int
+
+
+def match_keys(tenant: str, names: Collection[str]) -> set[str]:
+    """Return the keys that the limits with these names would have for a tenant, if they were by tenant."""
+    keys = {limit_key(name, tenant) for name in names}
+    return keys.union(map(shorten_key, keys))
 
 
 class TenantStore(Repository):
@@ -84,11 +103,28 @@ class TenantStore(Repository):
                 counts.oldest_age = max((now - (group.oldest_due_at or now)).total_seconds(), 0.0)
         # As a condition in the query, this would attract the index of tenants, which includes finished runs.
         tenants.pop("", None)
-        return TenantBacklog(now, tenants)
+        return TenantBacklog(now, tenants, self._find_paused_keys(connection, where, tenants))
+
+    def _find_paused_keys(
+        self, connection: Connection, where: RunFilter, tenants: Collection[str]
+    ) -> dict[str, set[str]]:
+        """Return `TenantBacklog.paused_keys`. No run is read unless a paused key has a tenant's name."""
+        paused = find_paused_keys(connection, self._context)
+        names = set(map(limit_name, paused))
+        candidates = {tenant: keys for tenant in tenants if (keys := paused & match_keys(tenant, names))}
+        found: dict[str, set[str]] = {}
+        if not candidates:
+            return found
+        partitions: Select[Any] = select(runs.c.tenant, runs.c.partition_key).distinct()
+        for query in self._select_unfinished(partitions.where(unindexed(runs.c.partition_key != "")), where):
+            for tenant, partition_key in connection.execute(query):
+                if tenant in candidates:
+                    keys = candidates[tenant].intersection(PartitionKey.parse(str(partition_key)).limit_keys)
+                    found.setdefault(tenant, set()).update(keys)
+        return found
 
     def _select_groups(self, where: RunFilter, now: datetime) -> CompoundSelect[Any]:
         """Build a single statement, because a run could start between two statements."""
-        context = self._context
         is_due = runs.c.available_at <= now
         groups = _Group.select(
             runs,
@@ -97,12 +133,21 @@ class TenantStore(Repository):
             due=func.count(case((is_due, 1))),
             oldest_due_at=func.min(case((is_due, runs.c.available_at))),
         )
-        groups = groups.where(runs.c.namespace == context.namespace).group_by(runs.c.tenant)
+        return union_all(*self._select_unfinished(groups.group_by(runs.c.tenant), where))
+
+    def _select_unfinished(self, query: Select[Any], where: RunFilter) -> tuple[Select[Any], Select[Any]]:
+        """Restrict a query to the matching waiting runs, and to the matching running runs."""
+        query = query.where(runs.c.namespace == self._context.namespace)
         if where != RunFilter():
-            groups = groups.where(unindexed(build_condition(context, where)))
+            query = query.where(unindexed(build_condition(self._context, where)))
         # MySQL has no partial indexes, so only an index that starts with the state skips finished runs.
-        groups = force_index(groups, runs, "actorjobs_runs_listed")
-        return union_all(groups.where(as_indexed(WAITING_SQL)), groups.where(as_indexed(RUNNING_SQL)))
+        query = force_index(query, runs, "actorjobs_runs_listed")
+        return query.where(as_indexed(WAITING_SQL)), query.where(as_indexed(RUNNING_SQL))
+
+    @reads
+    def pauses(self, connection: Connection) -> Mapping[str, datetime]:
+        """Return the end of each pause that a handler has asked for, by limit key."""
+        return find_pauses(connection, self._context)
 
     @reads
     def settings(self, connection: Connection) -> Mapping[str, LimitSetting]:
@@ -129,3 +174,52 @@ class TenantStore(Repository):
             by_tenant.update(map(str, connection.scalars(query.limit(limit - by_tenant.total()))))
         has_fairness_key = PartitionKey.parse(partition_key).fairness_key is not None
         return RunsAhead(by_tenant, is_fair=has_fairness_key or context.partitions.is_fair(run.queue))
+
+    @reads
+    def count_competitors(
+        self, connection: Connection, run: Run, ahead: RunsAhead, exhausted: Collection[str], limit: int
+    ) -> RunsAhead:
+        """Count the due runs that precede this run in any partition, and are neither paused nor parked.
+
+        If the run waits for `exhausted` limit keys, only the runs that need one of them count.
+
+        Returns:
+            The counts. If the queue is fair, or has more than `limit` due runs, they are
+            those of `ahead`, without the paused tenants.
+        """
+        overrides = load_overrides(connection, self._context.namespace)
+        paused_keys = find_paused_keys(connection, self._context)
+
+        def is_paused(key: str) -> bool:
+            rule = override_rule(overrides.get(limit_name(key), Rule()), overrides.get(key))
+            return key in paused_keys or bool(rule.is_paused) or rule.concurrency == 0
+
+        def competes(partition: PartitionKey) -> bool:
+            if partition.is_parked or any(map(is_paused, partition.limit_keys)):
+                return False
+            return not exhausted or any(key in exhausted for key in partition.limit_keys)
+
+        by_tenant = ahead.by_tenant
+        # The index is in the order of partitions, so a part of the queue is no fair sample.
+        if not ahead.is_fair and len(due := self._read_due(connection, run, limit + 1)) <= limit:
+            by_tenant = Counter(
+                str(row.tenant) for row in due if row.is_ahead and competes(PartitionKey.parse(str(row.partition_key)))
+            )
+        # A run gets its tenant's key only when a worker notices the pause.
+        active = {
+            name: count for name, count in by_tenant.items() if not (name and is_paused(limit_key("tenant", name)))
+        }
+        return RunsAhead(Counter(active), ahead.is_fair)
+
+    def _read_due(self, connection: Connection, run: Run, limit: int) -> list[_DueRun]:
+        """Read up to `limit` due runs of this run's queue."""
+        is_earlier = (runs.c.priority == run.priority) & (runs.c.available_at < run.available_at)
+        due = _DueRun.select(runs, is_ahead=case(((runs.c.priority > run.priority) | is_earlier, 1), else_=0))
+        due = due.where(*self._context.is_waiting_in(run.queue), runs.c.available_at <= self._context.now(connection))
+        # The runs that are not due have no partition. Listing the priorities lets the index skip them.
+        is_unpartitioned = (runs.c.partition_key == "") & runs.c.priority.in_(range(10))
+        rows: list[_DueRun] = []
+        for condition in (is_unpartitioned, runs.c.partition_key > ""):
+            query = force_index(due.where(condition), runs, "actorjobs_runs_due").limit(limit - len(rows))
+            rows += _DueRun.read_all(connection.execute(query).mappings())
+        return rows
