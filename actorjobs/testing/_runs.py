@@ -359,7 +359,12 @@ class MemoryRuns:
     def _find_earlier_links(self, later: MemoryRun) -> Iterator[MemoryRun]:
         """Yield the links before a run in its chain that no other run or caller needs."""
         for link in (self[after.id] for after in later.envelope.after):
-            if not link.envelope.is_intermediate or link.run.state not in CANCELABLE or link.run.id in self._joined_ids:
+            if not link.envelope.is_intermediate or link.run.state is RunState.SUCCEEDED:
+                continue
+            if link.run.state not in CANCELABLE:
+                yield from self._find_earlier_links(link)
+                continue
+            if link.run.id in self._joined_ids:
                 continue
             others = (other for other in self._blocked.values() if other is not later and other.run.is_blocked)
             if not any(after.id == link.run.id for other in others for after in other.envelope.after):

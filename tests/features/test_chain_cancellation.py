@@ -253,3 +253,18 @@ async def test_recording_dispatcher_follows_the_same_rules() -> None:
         await shared.cancel()
         charge = work.handle(recorder.dispatches[1].envelope.id)
         assert [(await handle.run()).state for handle in (other, charge, joined)] == ["queued", "canceled", "queued"]
+
+
+@pytest.mark.parametrize("ending", ["expired", "canceled"])
+async def test_cancellation_passes_a_link_that_has_ended(harness: JobHarness, ending: str) -> None:
+    pack = work.options(tags=["middle"], expires_in=20 if ending == "expired" else 1000).step("pack")
+    handle = await aj.chain(work.options(delay=50).step("charge"), pack, work.step("ship")).dispatch()
+    await harness.advance(30)
+    await harness.runtime.runs.cancel_many(tag="middle")
+    [middle] = await harness.runtime.runs.list(tag="middle", state=ending)
+    await handle.cancel()
+    await harness.advance(100)
+    assert done == []
+    await harness.runtime.runs.retry(middle.id)
+    await harness.advance(1)
+    assert done == ["charge", "pack"]

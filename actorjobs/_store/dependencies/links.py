@@ -80,7 +80,7 @@ _LATER_RUNS = (
     .where(is_found(select(_others.c.id).where(among(_others.c.id), _others.c.is_intermediate.is_not(None))))
     .order_by("depth")
 )
-_CANCELED_DEPENDENTS = select_dependents(_Dependent, runs.c.state == RunState.CANCELED.value)
+_UNSUCCESSFUL_DEPENDENTS = select_dependents(_Dependent, runs.c.state != RunState.SUCCEEDED.value)
 _JOINED = (
     _Joined.select(runs).where(runs.c.is_intermediate.is_not(None), runs.c.is_shared.is_(None)).order_by(runs.c.id)
 )
@@ -104,17 +104,21 @@ def _fetch_previous(connection: Connection, run_ids: Iterable[str]) -> list[_Lin
 def find_other_links(connection: Connection, run_id: str) -> OtherLinks:
     """Follow a run's chain in both directions."""
     path = [run_id]
+    earlier: list[str] = []
     shared: list[str] = []
     for dependent_id in path:
         for link in _fetch_previous(connection, [dependent_id]):
-            if not link.is_cancelable or link.id in path:  # Corrupt rows can form a cycle.
+            if link.has_succeeded or link.id in path:  # Corrupt rows can form a cycle.
                 continue
-            if link.is_needed_by_others:
+            if not link.is_cancelable:  # The links before a canceled or expired link may still be performed.
+                path.append(link.id)
+            elif link.is_needed_by_others:
                 shared.append(link.id)
             else:
                 path.append(link.id)
+                earlier.append(link.id)
     later = _Dependent.read_all(connection.execute(_LATER_RUNS, {"ids": [run_id]}).mappings())
-    return OtherLinks(path[1:], shared, list(dict.fromkeys(run.id for run in later if run.id)))
+    return OtherLinks(earlier, shared, list(dict.fromkeys(run.id for run in later if run.id)))
 
 
 def find_continuing_links(connection: Connection, run_ids: Iterable[str]) -> dict[str, str]:
@@ -144,7 +148,7 @@ def _has_later_source(connection: Connection, link: _Link, run_id: str) -> bool:
     """Return `True` if a link was canceled through this run, or through another chain that shares the link."""
     if link.canceled_with in (None, run_id):
         return link.canceled_with is not None
-    dependents = _Dependent.read_all(connection.execute(_CANCELED_DEPENDENTS, {"ids": [link.id]}).mappings())
+    dependents = _Dependent.read_all(connection.execute(_UNSUCCESSFUL_DEPENDENTS, {"ids": [link.id]}).mappings())
     return any(run.id == link.canceled_with for run in dependents)
 
 
