@@ -268,3 +268,24 @@ async def test_cancellation_passes_a_link_that_has_ended(harness: JobHarness, en
     await harness.runtime.runs.retry(middle.id)
     await harness.advance(1)
     assert done == ["charge", "pack"]
+
+
+async def test_handle_cancels_its_chain_again_after_a_replay(harness: JobHarness) -> None:
+    handle = await order().dispatch()
+    replayed_id = handle.id
+    for _ in range(2):
+        await handle.cancel()
+        replayed_id = (await harness.runtime.runs.replay(replayed_id)).id
+    assert (await harness.runtime.runs.cancel(handle.id)).id == replayed_id
+    await harness.advance(20)
+    assert done == []
+
+
+async def test_repeated_cancellation_spares_a_chain_that_was_dispatched_in_its_place(harness: JobHarness) -> None:
+    links = work.options(delay=5).step("charge"), work.options(idempotency_key="k").step("ship")
+    handle = await aj.chain(*links).dispatch()
+    await handle.cancel()
+    await aj.chain(*links).dispatch()
+    await handle.cancel()
+    await harness.advance(20)
+    assert done == ["charge", "ship"]

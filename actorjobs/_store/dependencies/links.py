@@ -101,6 +101,11 @@ def _fetch_previous(connection: Connection, run_ids: Iterable[str]) -> list[_Lin
     return _Link.read_all(fetch_among(connection, _LINKS, dependencies.c.dependent_id, run_ids))
 
 
+def has_previous_link(connection: Connection, run_id: str) -> bool:
+    """Return `True` if a run waits for a link of its chain, or did when it finished."""
+    return bool(_fetch_previous(connection, [run_id]))
+
+
 def find_other_links(connection: Connection, run_id: str) -> OtherLinks:
     """Follow a run's chain in both directions."""
     path = [run_id]

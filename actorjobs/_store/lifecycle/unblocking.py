@@ -47,7 +47,13 @@ from actorjobs._store.dependencies.graph import (
     find_failed_dependencies,
     upstream_runs,
 )
-from actorjobs._store.dependencies.links import OtherLinks, find_canceled_links, find_continuing_links, find_other_links
+from actorjobs._store.dependencies.links import (
+    OtherLinks,
+    find_canceled_links,
+    find_continuing_links,
+    find_other_links,
+    has_previous_link,
+)
 from actorjobs._store.dependencies.successors import follow_successors, redirect_dependents, substitute
 from actorjobs._store.durable.inbox import adopt_messages, move_messages
 from actorjobs._store.durable.wakeups import signal_waits
@@ -356,6 +362,11 @@ class DependencyStore(Repository):
         """
         holder = follow_successors(self._context, connection, [run_id]).get(run_id)
         return find_current_link(connection, run_id if holder is None else holder.id)
+
+    @reads
+    def has_previous_link(self, connection: Connection, run_id: str) -> bool:
+        """Return `True` if a run waits for a link of its chain, or did when it finished."""
+        return has_previous_link(connection, run_id)
 
     @reads
     def find_other_links(self, connection: Connection, run_id: str) -> OtherLinks:
