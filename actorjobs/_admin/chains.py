@@ -76,7 +76,7 @@ class Chains:
 
         Raises:
             PolicyDenied: The caller may not retry one of the links.
-            RunStateConflict: One of the links has yet to stop.
+            RunStateConflict: One of the links has yet to stop, or another dependency would cancel the chain again.
         """
         if run.state not in REOPENABLE or run.replayed_as is not None or run.available_at < BLOCKED_UNTIL:
             return ()
@@ -90,4 +90,17 @@ class Chains:
                     f"Run {run.id} cannot be restored yet, because an earlier link of its chain, run {link.id}, "
                     "is still being canceled. Try again when that link has finished."
                 )
+        if link_ids:
+            await self._check_dependencies(run, link_ids)
         return [links[link_id] for link_id in link_ids if link_id in links]
+
+    async def _check_dependencies(self, run: Run, link_ids: Sequence[str]) -> None:
+        """Refuse to restore links if only some of them could then be performed."""
+        for dependent_id, dependency_id, outcome in await self._store.dependencies.find_lost([*link_ids, run.id]):
+            # If the earliest link cannot start, none is performed.
+            if dependency_id not in link_ids and dependent_id != link_ids[0]:
+                advice = "Dispatch a new chain." if "deleted" in outcome else "Retry that dependency first."
+                raise RunStateConflict(
+                    f"Run {run.id} cannot be restored, because its chain also waits for {dependency_id}, "
+                    f"which {outcome}. {advice}"
+                )

@@ -289,3 +289,27 @@ async def test_repeated_cancellation_spares_a_chain_that_was_dispatched_in_its_p
     await handle.cancel()
     await harness.advance(20)
     assert done == ["charge", "ship"]
+
+
+@pytest.mark.parametrize("recovery", ["retry", "replay"])
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_recovery_is_refused_if_another_dependency_would_cancel_a_link(
+    harness: JobHarness, recovery: str, is_deleted: bool
+) -> None:
+    runs = harness.runtime.runs
+    approval = await work.options(delay=5).dispatch("approve")
+    ship = work.options(after=approval).step("ship")
+    handle = await aj.chain(work.options(delay=10).step("charge"), ship).dispatch()
+    await handle.cancel()
+    await approval.cancel()
+    if is_deleted:
+        await runs.delete(approval.id)
+    with pytest.raises(aj.RunStateConflict, match=approval.id):
+        await getattr(runs, recovery)(handle.id)
+    await harness.advance(20)
+    assert done == []
+    if not is_deleted:
+        await runs.retry(approval.id)
+        await getattr(runs, recovery)(handle.id)
+        await harness.advance(20)
+        assert sorted(done) == ["approve", "charge", "ship"]

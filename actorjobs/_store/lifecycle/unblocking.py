@@ -384,6 +384,16 @@ class DependencyStore(Repository):
         return find_canceled_links(connection, run_id)
 
     @reads
+    def find_lost(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[tuple[str, str, str]]:
+        """Return each dependency that cancels one of these runs, as the run's ID, its own ID, and its outcome."""
+        rows = _UnmetDependency.read_all(connection.execute(_UNMET, {"ids": list(run_ids)}).mappings())
+        return [
+            (unmet.dependent_id, unmet.depends_on_id, unmet.final_outcome)
+            for unmet in rows
+            if unmet.final_outcome is not None and unmet.successor_id is None
+        ]
+
+    @reads
     def list_blockages(self, connection: Connection, max_causes: int, max_runs: int) -> Sequence[Blockage]:
         """Count the runs that dead letters block, by error group."""
         return find_blockages(connection, self._context.namespace, max_causes, max_runs)
