@@ -55,7 +55,12 @@ async def saga(ctx: aj.DurableContext) -> None:
         raise
 
 
-JOBS = [work, extract, hang, end, saga]
+@aj.job("orders:place")
+async def place() -> None:
+    await order(idempotency_key="k").dispatch()
+
+
+JOBS = [work, extract, hang, end, saga, place]
 
 
 @pytest.fixture(autouse=True)
@@ -313,3 +318,17 @@ async def test_recovery_is_refused_if_another_dependency_would_cancel_a_link(
         await getattr(runs, recovery)(handle.id)
         await harness.advance(20)
         assert sorted(done) == ["approve", "charge", "ship"]
+
+
+@pytest.mark.parametrize("owner", ["batch", "parent"])
+async def test_owner_cancels_a_link_whose_key_was_repeated_from_outside(harness: JobHarness, owner: str) -> None:
+    async with harness.runtime.batch("orders") as batch:
+        handle = await batch.dispatch(order(idempotency_key="k")) if owner == "batch" else await place.dispatch()
+    await harness.advance(1)
+    await work.options(delay=10, idempotency_key="k").dispatch("reserve")
+    if owner == "batch":
+        await harness.runtime.batches.cancel(batch.id)
+    else:
+        await harness.runtime.runs.cancel(handle.id, children=True)
+    await harness.advance(20)
+    assert done == []

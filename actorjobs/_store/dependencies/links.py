@@ -40,7 +40,7 @@ class _Link(RunStatus):
 
     @property
     def is_needed_by_others(self) -> bool:
-        return bool(self.is_shared or self.has_waiter or self.has_other_dependent)
+        return self.is_shared is not None or self.has_waiter or self.has_other_dependent
 
 
 @dataclass(frozen=True)
@@ -170,8 +170,9 @@ def protect_joined_links(connection: Connection, joins: Iterable[tuple[str, NewR
     rows = fetch_among(connection, query, runs.c.id, {run_id for run_id, _ in wanted})
     links = {link.id: link for link in _Joined.read_all(rows)}
     shared_ids = {run_id for run_id, row in wanted if run_id in links and not _has_same_owner(links[run_id], row)}
-    update_all(connection, shared_ids, is_shared=True)
-    # The common batch or parent must still be able to cancel these runs, which `is_shared` would prevent.
+    # A false `is_shared` protects a link only from its chain, so its batch or its parent can still cancel it.
+    update_all(connection, shared_ids, is_shared=False)
+    # The common batch or parent has dispatched these runs in their own right.
     update_all(connection, links.keys() - shared_ids, is_intermediate=None)
 
 
