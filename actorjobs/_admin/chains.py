@@ -71,6 +71,17 @@ class Chains:
             names.append(f"{unnamed} not shown")
         return ", ".join(names)
 
+    async def check_not_blocked_by_failure(self, run: Run) -> None:
+        """Raise `RunStateConflict`, with the command that helps, if a run to retry is waiting for a failure."""
+        if not run.is_blocked:
+            return
+        if cause_id := (await self._store.dependencies.find_failed([run.id])).get(run.id):
+            is_run = await self._store.runs.get_existing([cause_id], omit_large=True)
+            noun, group = ("run", "runs") if is_run else ("batch", "batches")
+            raise RunStateConflict(
+                f"Run {run.id} is blocked by {noun} {cause_id}, which has failed. Use `{group} retry {cause_id}`."
+            )
+
     async def list_canceled_links(self, run: Run) -> Sequence[Run]:
         """Return the links to restore before a run, which would otherwise be canceled again, earliest first.
 

@@ -11,6 +11,8 @@ from actorjobs.errors import StoreUnavailable
 
 logger = logging.getLogger("actorjobs")
 
+_MAX_NAMED_COMMANDS = 5
+
 
 class UncheckedJob(str):
     """The note that a process without a job has postponed its runs."""
@@ -26,6 +28,7 @@ class CommandNotes:
         self._registry = services.registry
         self._postponed_jobs: set[str] = set()
         self._queues: set[str] = set()
+        self._link_ids: list[str] = []
 
     def record_postponed(self, job: str) -> None:
         """Record that a run of this job is due later than before."""
@@ -35,8 +38,12 @@ class CommandNotes:
         """Record the queues of retried runs or of replays."""
         self._queues.update(queues)
 
+    def record_links(self, run_ids: Iterable[str]) -> None:
+        """Record the retried runs or the replays that may be links of chains."""
+        self._link_ids.extend(run_ids)
+
     async def describe(self) -> tuple[str, ...]:
-        """Return the notes, with at most one query."""
+        """Return the notes."""
         unchecked = [
             UncheckedJob(
                 f"A run of job {job!r} was postponed without checking the job's order and deadline, because this "
@@ -50,7 +57,23 @@ class CommandNotes:
             f"No active worker is consuming queue {queue!r}, so its runs will wait until you start one."
             for queue in await self._find_unserved_queues()
         ]
-        return (*unchecked, *unserved)
+        return (*unchecked, *await self._describe_canceled_chains(), *unserved)
+
+    async def _describe_canceled_chains(self) -> list[str]:
+        if not self._link_ids:
+            return []
+        try:
+            causes = await self._store.dependencies.find_remaining_causes(self._link_ids)
+        except StoreUnavailable:  # The command has already taken effect.
+            return []
+        commands = [f"`runs retry {run_id}`" for run_id in sorted(causes.run_ids)]
+        commands += [f"`batches retry {batch_id}`" for batch_id in sorted(causes.batch_ids)]
+        if not commands:
+            return []
+        named = ", ".join(commands[:_MAX_NAMED_COMMANDS])
+        if len(commands) > _MAX_NAMED_COMMANDS:
+            named += f", and likewise for {len(commands) - _MAX_NAMED_COMMANDS} more"
+        return [f"A chain cannot finish while another of its links is canceled or expired. To restore it, use {named}."]
 
     async def _find_unserved_queues(self) -> list[str]:
         if not self._queues:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -332,3 +333,47 @@ async def test_owner_cancels_a_link_whose_key_was_repeated_from_outside(harness:
         await harness.runtime.runs.cancel(handle.id, children=True)
     await harness.advance(20)
     assert done == []
+
+
+async def follow_advice(harness: JobHarness, advice: str) -> None:
+    [run_id] = re.findall(r"`runs retry (\S+)`", advice)
+    await harness.runtime.runs.retry(run_id)
+    await harness.advance(20)
+
+
+@pytest.mark.parametrize("recovery", ["retry_many", "replay_many"])
+@pytest.mark.parametrize("delay", [0, 20])
+async def test_bulk_recovery_of_a_handle_names_the_command(harness: JobHarness, recovery: str, delay: int) -> None:
+    handle = await aj.chain(work.options(delay=10).step("reserve"), work.step("charge"), extract.step("x")).dispatch()
+    await handle.cancel()
+    result = await getattr(harness.runtime.runs, recovery)(job=extract.name, state="canceled")
+    if delay:
+        await harness.advance(delay)
+    await follow_advice(harness, " ".join(result.notes))
+    assert done == ["reserve", "charge", "x"]
+
+
+@pytest.mark.parametrize(("canceled", "retried"), [(2, 0), (2, 1), (1, 2), (1, 0), (0, 2)])
+async def test_retry_of_another_link_names_the_command(
+    harness: JobHarness, canceled: int, retried: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    await order().dispatch()
+    links = (await harness.runtime.runs.list())[::-1]
+    await harness.runtime.runs.cancel(links[canceled].id)
+    await harness.advance(1)
+    await harness.runtime.runs.retry(links[retried].id)
+    await harness.advance(20)
+    await follow_advice(harness, caplog.text)
+    assert done == ["reserve", "charge", "ship"]
+    assert caplog.text.count("A chain cannot finish") == 1
+
+
+async def test_retry_of_a_blocked_handle_names_the_failed_link(harness: JobHarness) -> None:
+    shop["fails"] = "reserve"
+    handle = await order().dispatch()
+    await harness.advance(20)
+    shop.clear()
+    with pytest.raises(aj.RunStateConflict) as refusal:
+        await harness.runtime.runs.retry(handle.id)
+    await follow_advice(harness, str(refusal.value))
+    assert done == ["reserve", "charge", "ship"]

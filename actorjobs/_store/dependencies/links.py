@@ -7,14 +7,14 @@ the later link that the caller named in `canceled_with`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from sqlalchemy import Connection, and_, select
 
 from actorjobs._model.run import RunState
-from actorjobs._store.dependencies.graph import IS_BLOCKED, is_awaited, select_dependents
+from actorjobs._store.dependencies.graph import IS_BLOCKED, RootCauses, find_root_causes, is_awaited, select_dependents
 from actorjobs._store.schema.bulk import fetch_among, update_all
 from actorjobs._store.schema.columns import among, is_found
 from actorjobs._store.schema.tables import dependencies, runs
@@ -39,8 +39,18 @@ class _Link(RunStatus):
         return self.is_dead_letter or not self.is_finished
 
     @property
+    def is_canceled(self) -> bool:
+        """Whether the link was canceled, or is being canceled."""
+        return self.state == RunState.CANCELED or (self.has_cancel_request and not self.is_finished)
+
+    @property
     def is_needed_by_others(self) -> bool:
         return self.is_shared is not None or self.has_waiter or self.has_other_dependent
+
+
+@dataclass(frozen=True)
+class _NextLink(RunStatus):
+    is_intermediate: bool | None
 
 
 @dataclass(frozen=True)
@@ -81,6 +91,18 @@ _LATER_RUNS = (
     .order_by("depth")
 )
 _UNSUCCESSFUL_DEPENDENTS = select_dependents(_Dependent, runs.c.state != RunState.SUCCEEDED.value)
+_NEXT_LINKS = (
+    _NextLink.select(runs)
+    .join_from(dependencies, runs, runs.c.id == dependencies.c.dependent_id)
+    .where(runs.c.replayed_as.is_(None))
+    .where(
+        is_found(
+            select(_others.c.id).where(
+                _others.c.id == dependencies.c.depends_on_id, _others.c.is_intermediate.is_not(None)
+            )
+        )
+    )
+)
 _JOINED = (
     _Joined.select(runs).where(runs.c.is_intermediate.is_not(None), runs.c.is_shared.is_(None)).order_by(runs.c.id)
 )
@@ -140,13 +162,49 @@ def find_canceled_links(connection: Connection, run_id: str) -> Sequence[str]:
         for link in _fetch_previous(connection, [dependent_id]):
             if link.id in path:  # Corrupt rows can form a cycle.
                 continue
-            is_canceled = link.state == RunState.CANCELED or (link.has_cancel_request and not link.is_finished)
-            if is_canceled and _has_later_source(connection, link, run_id):
+            if link.is_canceled and _has_later_source(connection, link, run_id):
                 canceled.append(link.id)
                 path.append(link.id)
             elif not link.is_finished:  # An interrupted recovery continues.
                 path.append(link.id)
     return canceled[::-1]
+
+
+def find_remaining_causes(connection: Connection, run_ids: Collection[str]) -> RootCauses:
+    """Return the runs and batches to retry, because the chains of these recovered runs are still canceled."""
+    return find_root_causes(
+        connection, _find_ended_before(connection, run_ids) | _find_canceled_ends(connection, run_ids)
+    )
+
+
+def _find_ended_before(connection: Connection, run_ids: Collection[str]) -> set[str]:
+    """Return the nearest link before each run that has expired, was canceled, or is being canceled."""
+    ended_ids: set[str] = set()
+    seen: set[str] = set()
+    frontier = set(run_ids)
+    while pending := frontier - seen:
+        seen |= pending
+        for link in _fetch_previous(connection, pending):
+            if link.is_canceled or link.state == RunState.EXPIRED:
+                ended_ids.add(link.id)
+            elif not link.is_finished:
+                frontier.add(link.id)
+    return ended_ids
+
+
+def _find_canceled_ends(connection: Connection, run_ids: Collection[str]) -> set[str]:
+    """Return the canceled last links that come after these runs."""
+    canceled_ids: set[str] = set()
+    seen: set[str] = set()
+    frontier = set(run_ids)
+    while pending := frontier - seen:
+        seen |= pending
+        for later in _NextLink.read_all(fetch_among(connection, _NEXT_LINKS, dependencies.c.depends_on_id, pending)):
+            if later.is_intermediate:
+                frontier.add(later.id)
+            elif later.state == RunState.CANCELED:
+                canceled_ids.add(later.id)
+    return canceled_ids
 
 
 def _has_later_source(connection: Connection, link: _Link, run_id: str) -> bool:

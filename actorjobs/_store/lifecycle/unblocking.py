@@ -42,6 +42,7 @@ from actorjobs._store.dependencies.graph import (
     BATCH_SIZE,
     IS_BLOCKED,
     WITH_UPSTREAM,
+    RootCauses,
     find_affected,
     find_current_link,
     find_failed_dependencies,
@@ -52,6 +53,7 @@ from actorjobs._store.dependencies.links import (
     find_canceled_links,
     find_continuing_links,
     find_other_links,
+    find_remaining_causes,
     has_previous_link,
 )
 from actorjobs._store.dependencies.successors import follow_successors, redirect_dependents, substitute
@@ -382,6 +384,11 @@ class DependencyStore(Repository):
     def find_canceled_links(self, connection: Connection, run_id: str) -> Sequence[str]:
         """Return the links that a recovery of this run restores, earliest first."""
         return find_canceled_links(connection, run_id)
+
+    @reads
+    def find_remaining_causes(self, connection: Connection, run_ids: Sequence[str]) -> RootCauses:
+        """Return the runs and batches to retry, because the chains of these recovered runs are still canceled."""
+        return find_remaining_causes(connection, run_ids)
 
     @reads
     def find_lost(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[tuple[str, str, str]]:
