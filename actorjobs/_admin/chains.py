@@ -82,7 +82,7 @@ class Chains:
                 f"Run {run.id} is blocked by {noun} {cause_id}, which has failed. Use `{group} retry {cause_id}`."
             )
 
-    async def list_canceled_links(self, run: Run) -> Sequence[Run]:
+    async def list_canceled_links(self, run: Run, *, force: bool) -> Sequence[Run]:
         """Return the links to restore before a run, which would otherwise be canceled again, earliest first.
 
         Raises:
@@ -101,8 +101,12 @@ class Chains:
                     f"Run {run.id} cannot be restored yet, because an earlier link of its chain, run {link.id}, "
                     "is still being canceled. Try again when that link has finished."
                 )
-        if link_ids:
-            await self._check_dependencies(run, link_ids)
+        if not link_ids:
+            return ()
+        obsolescence = (await self._store.runs.find_obsolete([run.id])).get(run.id)
+        if obsolescence is not None and not (force and obsolescence.allows_force(in_bulk=False)):
+            return ()  # The run itself is about to be refused.
+        await self._check_dependencies(run, link_ids)
         return [links[link_id] for link_id in link_ids if link_id in links]
 
     async def _check_dependencies(self, run: Run, link_ids: Sequence[str]) -> None:
