@@ -117,7 +117,9 @@ class Operator:
             self._check_restored_link(world, previous)
 
     async def _cancel(self, run: Run, world: World, *, children: bool = False, force: bool = False) -> None:
-        await world.runtime.runs.cancel(run.id, children=children, force=force)
+        target = await world.runtime.runs.cancel(run.id, children=children, force=force)
+        if run.state == "canceled" and run.item in self._application.previous_links:
+            [run] = self._select({"id": target.id})  # A chain's handle reaches its replay.
         self._record_cancellations(world, [run], children=children)
         self._record_previous_link(world, run)
         world.facts.has_forced |= force and run.job == "saga"
