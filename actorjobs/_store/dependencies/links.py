@@ -15,7 +15,7 @@ from sqlalchemy import Connection, and_, select
 
 from actorjobs._model.run import RunState
 from actorjobs._store.dependencies.graph import IS_BLOCKED, RootCauses, find_root_causes, is_awaited, select_dependents
-from actorjobs._store.schema.bulk import fetch_among, update_all
+from actorjobs._store.schema.bulk import fetch_among, fetch_ids, update_all
 from actorjobs._store.schema.columns import among, is_found
 from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.schema.typed_row import TypedRow
@@ -91,6 +91,7 @@ _LATER_RUNS = (
     .order_by("depth")
 )
 _UNSUCCESSFUL_DEPENDENTS = select_dependents(_Dependent, runs.c.state != RunState.SUCCEEDED.value)
+_BLOCKED_IDS = select(dependencies.c.dependent_id.label("id"))
 _NEXT_LINKS = (
     _NextLink.select(runs)
     .join_from(dependencies, runs, runs.c.id == dependencies.c.dependent_id)
@@ -150,7 +151,9 @@ def find_other_links(connection: Connection, run_id: str) -> OtherLinks:
 
 def find_continuing_links(connection: Connection, run_ids: Iterable[str]) -> dict[str, str]:
     """Return the previous link of each of these runs, if it can still be performed."""
-    links = _fetch_previous(connection, run_ids)
+    # Only the runs that were blocked have dependency rows, and this lookup is far cheaper than that of the links.
+    blocked_ids = fetch_ids(connection, _BLOCKED_IDS, dependencies.c.dependent_id, run_ids)
+    links = _fetch_previous(connection, blocked_ids)
     return {link.dependent_id: link.id for link in links if link.is_cancelable and not link.has_cancel_request}
 
 
