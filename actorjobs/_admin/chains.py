@@ -71,12 +71,23 @@ class Chains:
             names.append(f"{unnamed} not shown")
         return ", ".join(names)
 
-    async def list_canceled_links(self, run: Run) -> Sequence[Run]:
+    async def check_not_blocked_by_failure(self, run: Run) -> None:
+        """Raise `RunStateConflict`, with the command that helps, if a run to retry is waiting for a failure."""
+        if not run.is_blocked:
+            return
+        if cause_id := (await self._store.dependencies.find_failed([run.id])).get(run.id):
+            is_run = await self._store.runs.get_existing([cause_id], omit_large=True)
+            noun, group = ("run", "runs") if is_run else ("batch", "batches")
+            raise RunStateConflict(
+                f"Run {run.id} is blocked by {noun} {cause_id}, which has failed. Use `{group} retry {cause_id}`."
+            )
+
+    async def list_canceled_links(self, run: Run, *, force: bool) -> Sequence[Run]:
         """Return the links to restore before a run, which would otherwise be canceled again, earliest first.
 
         Raises:
             PolicyDenied: The caller may not retry one of the links.
-            RunStateConflict: One of the links has yet to stop.
+            RunStateConflict: One of the links has yet to stop, or another dependency would cancel the chain again.
         """
         if run.state not in REOPENABLE or run.replayed_as is not None or run.available_at < BLOCKED_UNTIL:
             return ()
@@ -90,4 +101,21 @@ class Chains:
                     f"Run {run.id} cannot be restored yet, because an earlier link of its chain, run {link.id}, "
                     "is still being canceled. Try again when that link has finished."
                 )
+        if not link_ids:
+            return ()
+        obsolescence = (await self._store.runs.find_obsolete([run.id])).get(run.id)
+        if obsolescence is not None and not (force and obsolescence.allows_force(in_bulk=False)):
+            return ()  # The run itself is about to be refused.
+        await self._check_dependencies(run, link_ids)
         return [links[link_id] for link_id in link_ids if link_id in links]
+
+    async def _check_dependencies(self, run: Run, link_ids: Sequence[str]) -> None:
+        """Refuse to restore links if only some of them could then be performed."""
+        for dependent_id, dependency_id, outcome in await self._store.dependencies.find_lost([*link_ids, run.id]):
+            # If the earliest link cannot start, none is performed.
+            if dependency_id not in link_ids and dependent_id != link_ids[0]:
+                advice = "Dispatch a new chain." if "deleted" in outcome else "Retry that dependency first."
+                raise RunStateConflict(
+                    f"Run {run.id} cannot be restored, because its chain also waits for {dependency_id}, "
+                    f"which {outcome}. {advice}"
+                )

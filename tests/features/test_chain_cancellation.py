@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -55,7 +56,12 @@ async def saga(ctx: aj.DurableContext) -> None:
         raise
 
 
-JOBS = [work, extract, hang, end, saga]
+@aj.job("orders:place")
+async def place() -> None:
+    await order(idempotency_key="k").dispatch()
+
+
+JOBS = [work, extract, hang, end, saga, place]
 
 
 @pytest.fixture(autouse=True)
@@ -253,3 +259,121 @@ async def test_recording_dispatcher_follows_the_same_rules() -> None:
         await shared.cancel()
         charge = work.handle(recorder.dispatches[1].envelope.id)
         assert [(await handle.run()).state for handle in (other, charge, joined)] == ["queued", "canceled", "queued"]
+
+
+@pytest.mark.parametrize("ending", ["expired", "canceled"])
+async def test_cancellation_passes_a_link_that_has_ended(harness: JobHarness, ending: str) -> None:
+    pack = work.options(tags=["middle"], expires_in=20 if ending == "expired" else 1000).step("pack")
+    handle = await aj.chain(work.options(delay=50).step("charge"), pack, work.step("ship")).dispatch()
+    await harness.advance(30)
+    await harness.runtime.runs.cancel_many(tag="middle")
+    [middle] = await harness.runtime.runs.list(tag="middle", state=ending)
+    await handle.cancel()
+    await harness.advance(100)
+    assert done == []
+    await harness.runtime.runs.retry(middle.id)
+    await harness.advance(1)
+    assert done == ["charge", "pack"]
+
+
+async def test_handle_cancels_its_chain_again_after_a_replay(harness: JobHarness) -> None:
+    handle = await order().dispatch()
+    replayed_id = handle.id
+    for _ in range(2):
+        await handle.cancel()
+        replayed_id = (await harness.runtime.runs.replay(replayed_id)).id
+    assert (await harness.runtime.runs.cancel(handle.id)).id == replayed_id
+    await harness.advance(20)
+    assert done == []
+
+
+async def test_repeated_cancellation_spares_a_chain_that_was_dispatched_in_its_place(harness: JobHarness) -> None:
+    links = work.options(delay=5).step("charge"), work.options(idempotency_key="k").step("ship")
+    handle = await aj.chain(*links).dispatch()
+    await handle.cancel()
+    await aj.chain(*links).dispatch()
+    await handle.cancel()
+    await harness.advance(20)
+    assert done == ["charge", "ship"]
+
+
+@pytest.mark.parametrize("recovery", ["retry", "replay"])
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_recovery_is_refused_if_another_dependency_would_cancel_a_link(
+    harness: JobHarness, recovery: str, is_deleted: bool
+) -> None:
+    runs = harness.runtime.runs
+    approval = await work.options(delay=5).dispatch("approve")
+    ship = work.options(after=approval).step("ship")
+    handle = await aj.chain(work.options(delay=10).step("charge"), ship).dispatch()
+    await handle.cancel()
+    await approval.cancel()
+    if is_deleted:
+        await runs.delete(approval.id)
+    with pytest.raises(aj.RunStateConflict, match=approval.id):
+        await getattr(runs, recovery)(handle.id)
+    await harness.advance(20)
+    assert done == []
+    if not is_deleted:
+        await runs.retry(approval.id)
+        await getattr(runs, recovery)(handle.id)
+        await harness.advance(20)
+        assert sorted(done) == ["approve", "charge", "ship"]
+
+
+@pytest.mark.parametrize("owner", ["batch", "parent"])
+async def test_owner_cancels_a_link_whose_key_was_repeated_from_outside(harness: JobHarness, owner: str) -> None:
+    async with harness.runtime.batch("orders") as batch:
+        handle = await batch.dispatch(order(idempotency_key="k")) if owner == "batch" else await place.dispatch()
+    await harness.advance(1)
+    await work.options(delay=10, idempotency_key="k").dispatch("reserve")
+    if owner == "batch":
+        await harness.runtime.batches.cancel(batch.id)
+    else:
+        await harness.runtime.runs.cancel(handle.id, children=True)
+    await harness.advance(20)
+    assert done == []
+
+
+async def follow_advice(harness: JobHarness, advice: str) -> None:
+    [run_id] = re.findall(r"`runs retry (\S+)`", advice)
+    await harness.runtime.runs.retry(run_id)
+    await harness.advance(20)
+
+
+@pytest.mark.parametrize("recovery", ["retry_many", "replay_many"])
+@pytest.mark.parametrize("delay", [0, 20])
+async def test_bulk_recovery_of_a_handle_names_the_command(harness: JobHarness, recovery: str, delay: int) -> None:
+    handle = await aj.chain(work.options(delay=10).step("reserve"), work.step("charge"), extract.step("x")).dispatch()
+    await handle.cancel()
+    result = await getattr(harness.runtime.runs, recovery)(job=extract.name, state="canceled")
+    if delay:
+        await harness.advance(delay)
+    await follow_advice(harness, " ".join(result.notes))
+    assert done == ["reserve", "charge", "x"]
+
+
+@pytest.mark.parametrize(("canceled", "retried"), [(2, 0), (2, 1), (1, 2), (1, 0), (0, 2)])
+async def test_retry_of_another_link_names_the_command(
+    harness: JobHarness, canceled: int, retried: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    await order().dispatch()
+    links = (await harness.runtime.runs.list())[::-1]
+    await harness.runtime.runs.cancel(links[canceled].id)
+    await harness.advance(1)
+    await harness.runtime.runs.retry(links[retried].id)
+    await harness.advance(20)
+    await follow_advice(harness, caplog.text)
+    assert done == ["reserve", "charge", "ship"]
+    assert caplog.text.count("A chain cannot finish") == 1
+
+
+async def test_retry_of_a_blocked_handle_names_the_failed_link(harness: JobHarness) -> None:
+    shop["fails"] = "reserve"
+    handle = await order().dispatch()
+    await harness.advance(20)
+    shop.clear()
+    with pytest.raises(aj.RunStateConflict) as refusal:
+        await harness.runtime.runs.retry(handle.id)
+    await follow_advice(harness, str(refusal.value))
+    assert done == ["reserve", "charge", "ship"]

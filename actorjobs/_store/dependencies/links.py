@@ -7,15 +7,15 @@ the later link that the caller named in `canceled_with`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from sqlalchemy import Connection, and_, select
 
 from actorjobs._model.run import RunState
-from actorjobs._store.dependencies.graph import IS_BLOCKED, is_awaited, select_dependents
-from actorjobs._store.schema.bulk import fetch_among, update_all
+from actorjobs._store.dependencies.graph import IS_BLOCKED, RootCauses, find_root_causes, is_awaited, select_dependents
+from actorjobs._store.schema.bulk import fetch_among, fetch_ids, update_all
 from actorjobs._store.schema.columns import among, is_found
 from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.schema.typed_row import TypedRow
@@ -39,8 +39,18 @@ class _Link(RunStatus):
         return self.is_dead_letter or not self.is_finished
 
     @property
+    def is_canceled(self) -> bool:
+        """Whether the link was canceled, or is being canceled."""
+        return self.state == RunState.CANCELED or (self.has_cancel_request and not self.is_finished)
+
+    @property
     def is_needed_by_others(self) -> bool:
-        return bool(self.is_shared or self.has_waiter or self.has_other_dependent)
+        return self.is_shared is not None or self.has_waiter or self.has_other_dependent
+
+
+@dataclass(frozen=True)
+class _NextLink(RunStatus):
+    is_intermediate: bool | None
 
 
 @dataclass(frozen=True)
@@ -80,7 +90,20 @@ _LATER_RUNS = (
     .where(is_found(select(_others.c.id).where(among(_others.c.id), _others.c.is_intermediate.is_not(None))))
     .order_by("depth")
 )
-_CANCELED_DEPENDENTS = select_dependents(_Dependent, runs.c.state == RunState.CANCELED.value)
+_UNSUCCESSFUL_DEPENDENTS = select_dependents(_Dependent, runs.c.state != RunState.SUCCEEDED.value)
+_BLOCKED_IDS = select(dependencies.c.dependent_id.label("id"))
+_NEXT_LINKS = (
+    _NextLink.select(runs)
+    .join_from(dependencies, runs, runs.c.id == dependencies.c.dependent_id)
+    .where(runs.c.replayed_as.is_(None))
+    .where(
+        is_found(
+            select(_others.c.id).where(
+                _others.c.id == dependencies.c.depends_on_id, _others.c.is_intermediate.is_not(None)
+            )
+        )
+    )
+)
 _JOINED = (
     _Joined.select(runs).where(runs.c.is_intermediate.is_not(None), runs.c.is_shared.is_(None)).order_by(runs.c.id)
 )
@@ -101,25 +124,36 @@ def _fetch_previous(connection: Connection, run_ids: Iterable[str]) -> list[_Lin
     return _Link.read_all(fetch_among(connection, _LINKS, dependencies.c.dependent_id, run_ids))
 
 
+def has_previous_link(connection: Connection, run_id: str) -> bool:
+    """Return `True` if a run waits for a link of its chain, or did when it finished."""
+    return bool(_fetch_previous(connection, [run_id]))
+
+
 def find_other_links(connection: Connection, run_id: str) -> OtherLinks:
     """Follow a run's chain in both directions."""
     path = [run_id]
+    earlier: list[str] = []
     shared: list[str] = []
     for dependent_id in path:
         for link in _fetch_previous(connection, [dependent_id]):
-            if not link.is_cancelable or link.id in path:  # Corrupt rows can form a cycle.
+            if link.has_succeeded or link.id in path:  # Corrupt rows can form a cycle.
                 continue
-            if link.is_needed_by_others:
+            if not link.is_cancelable:  # The links before a canceled or expired link may still be performed.
+                path.append(link.id)
+            elif link.is_needed_by_others:
                 shared.append(link.id)
             else:
                 path.append(link.id)
+                earlier.append(link.id)
     later = _Dependent.read_all(connection.execute(_LATER_RUNS, {"ids": [run_id]}).mappings())
-    return OtherLinks(path[1:], shared, list(dict.fromkeys(run.id for run in later if run.id)))
+    return OtherLinks(earlier, shared, list(dict.fromkeys(run.id for run in later if run.id)))
 
 
 def find_continuing_links(connection: Connection, run_ids: Iterable[str]) -> dict[str, str]:
     """Return the previous link of each of these runs, if it can still be performed."""
-    links = _fetch_previous(connection, run_ids)
+    # Only the runs that were blocked have dependency rows, and this lookup is far cheaper than that of the links.
+    blocked_ids = fetch_ids(connection, _BLOCKED_IDS, dependencies.c.dependent_id, run_ids)
+    links = _fetch_previous(connection, blocked_ids)
     return {link.dependent_id: link.id for link in links if link.is_cancelable and not link.has_cancel_request}
 
 
@@ -131,8 +165,7 @@ def find_canceled_links(connection: Connection, run_id: str) -> Sequence[str]:
         for link in _fetch_previous(connection, [dependent_id]):
             if link.id in path:  # Corrupt rows can form a cycle.
                 continue
-            is_canceled = link.state == RunState.CANCELED or (link.has_cancel_request and not link.is_finished)
-            if is_canceled and _has_later_source(connection, link, run_id):
+            if link.is_canceled and _has_later_source(connection, link, run_id):
                 canceled.append(link.id)
                 path.append(link.id)
             elif not link.is_finished:  # An interrupted recovery continues.
@@ -140,11 +173,48 @@ def find_canceled_links(connection: Connection, run_id: str) -> Sequence[str]:
     return canceled[::-1]
 
 
+def find_remaining_causes(connection: Connection, run_ids: Collection[str]) -> RootCauses:
+    """Return the runs and batches to retry, because the chains of these recovered runs are still canceled."""
+    return find_root_causes(
+        connection, _find_ended_before(connection, run_ids) | _find_canceled_ends(connection, run_ids)
+    )
+
+
+def _find_ended_before(connection: Connection, run_ids: Collection[str]) -> set[str]:
+    """Return the nearest link before each run that has expired, was canceled, or is being canceled."""
+    ended_ids: set[str] = set()
+    seen: set[str] = set()
+    frontier = set(run_ids)
+    while pending := frontier - seen:
+        seen |= pending
+        for link in _fetch_previous(connection, pending):
+            if link.is_canceled or link.state == RunState.EXPIRED:
+                ended_ids.add(link.id)
+            elif not link.is_finished:
+                frontier.add(link.id)
+    return ended_ids
+
+
+def _find_canceled_ends(connection: Connection, run_ids: Collection[str]) -> set[str]:
+    """Return the canceled last links that come after these runs."""
+    canceled_ids: set[str] = set()
+    seen: set[str] = set()
+    frontier = set(run_ids)
+    while pending := frontier - seen:
+        seen |= pending
+        for later in _NextLink.read_all(fetch_among(connection, _NEXT_LINKS, dependencies.c.depends_on_id, pending)):
+            if later.is_intermediate:
+                frontier.add(later.id)
+            elif later.state == RunState.CANCELED:
+                canceled_ids.add(later.id)
+    return canceled_ids
+
+
 def _has_later_source(connection: Connection, link: _Link, run_id: str) -> bool:
     """Return `True` if a link was canceled through this run, or through another chain that shares the link."""
     if link.canceled_with in (None, run_id):
         return link.canceled_with is not None
-    dependents = _Dependent.read_all(connection.execute(_CANCELED_DEPENDENTS, {"ids": [link.id]}).mappings())
+    dependents = _Dependent.read_all(connection.execute(_UNSUCCESSFUL_DEPENDENTS, {"ids": [link.id]}).mappings())
     return any(run.id == link.canceled_with for run in dependents)
 
 
@@ -161,8 +231,9 @@ def protect_joined_links(connection: Connection, joins: Iterable[tuple[str, NewR
     rows = fetch_among(connection, query, runs.c.id, {run_id for run_id, _ in wanted})
     links = {link.id: link for link in _Joined.read_all(rows)}
     shared_ids = {run_id for run_id, row in wanted if run_id in links and not _has_same_owner(links[run_id], row)}
-    update_all(connection, shared_ids, is_shared=True)
-    # The common batch or parent must still be able to cancel these runs, which `is_shared` would prevent.
+    # A false `is_shared` protects a link only from its chain, so its batch or its parent can still cancel it.
+    update_all(connection, shared_ids, is_shared=False)
+    # The common batch or parent has dispatched these runs in their own right.
     update_all(connection, links.keys() - shared_ids, is_intermediate=None)
 
 

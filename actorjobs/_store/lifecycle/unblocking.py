@@ -42,12 +42,20 @@ from actorjobs._store.dependencies.graph import (
     BATCH_SIZE,
     IS_BLOCKED,
     WITH_UPSTREAM,
+    RootCauses,
     find_affected,
     find_current_link,
     find_failed_dependencies,
     upstream_runs,
 )
-from actorjobs._store.dependencies.links import OtherLinks, find_canceled_links, find_continuing_links, find_other_links
+from actorjobs._store.dependencies.links import (
+    OtherLinks,
+    find_canceled_links,
+    find_continuing_links,
+    find_other_links,
+    find_remaining_causes,
+    has_previous_link,
+)
 from actorjobs._store.dependencies.successors import follow_successors, redirect_dependents, substitute
 from actorjobs._store.durable.inbox import adopt_messages, move_messages
 from actorjobs._store.durable.wakeups import signal_waits
@@ -358,6 +366,11 @@ class DependencyStore(Repository):
         return find_current_link(connection, run_id if holder is None else holder.id)
 
     @reads
+    def has_previous_link(self, connection: Connection, run_id: str) -> bool:
+        """Return `True` if a run waits for a link of its chain, or did when it finished."""
+        return has_previous_link(connection, run_id)
+
+    @reads
     def find_other_links(self, connection: Connection, run_id: str) -> OtherLinks:
         """Return the links that a cancellation of this run reaches or spares."""
         return find_other_links(connection, run_id)
@@ -371,6 +384,21 @@ class DependencyStore(Repository):
     def find_canceled_links(self, connection: Connection, run_id: str) -> Sequence[str]:
         """Return the links that a recovery of this run restores, earliest first."""
         return find_canceled_links(connection, run_id)
+
+    @reads
+    def find_remaining_causes(self, connection: Connection, run_ids: Sequence[str]) -> RootCauses:
+        """Return the runs and batches to retry, because the chains of these recovered runs are still canceled."""
+        return find_remaining_causes(connection, run_ids)
+
+    @reads
+    def find_lost(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[tuple[str, str, str]]:
+        """Return each dependency that cancels one of these runs, as the run's ID, its own ID, and its outcome."""
+        rows = _UnmetDependency.read_all(connection.execute(_UNMET, {"ids": list(run_ids)}).mappings())
+        return [
+            (unmet.dependent_id, unmet.depends_on_id, unmet.final_outcome)
+            for unmet in rows
+            if unmet.final_outcome is not None and unmet.successor_id is None
+        ]
 
     @reads
     def list_blockages(self, connection: Connection, max_causes: int, max_runs: int) -> Sequence[Blockage]:
