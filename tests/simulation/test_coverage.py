@@ -26,7 +26,7 @@ NOT_SIMULATED = {
     "A child process can share neither the ledger nor the virtual clock.": "isolation",
     "Applies only to messages from a broker.": "routing_keys",
     "Only reads.": """
-        Runs.attempts Runs.counts Runs.events Runs.find Runs.history Runs.logs Runs.messages
+        Runs.attempts Runs.counts Runs.current Runs.events Runs.find Runs.history Runs.logs Runs.messages
         Runs.progress Runs.statuses Runs.tail Runs.wait Batches.events Batches.list Limits.list Queues.list
         Schedules.get Schedules.list Privacy.find Errors.get Audit.list Audit.export
     """,
