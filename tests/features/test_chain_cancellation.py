@@ -288,13 +288,12 @@ async def test_handle_cancels_its_chain_again_after_a_replay(harness: JobHarness
 
 
 async def test_repeated_cancellation_spares_a_chain_that_was_dispatched_in_its_place(harness: JobHarness) -> None:
-    links = work.options(delay=5).step("charge"), work.options(idempotency_key="k").step("ship")
-    handle = await aj.chain(*links).dispatch()
+    handle = await order(idempotency_key="k").dispatch()
     await handle.cancel()
-    await aj.chain(*links).dispatch()
+    await order(idempotency_key="k").dispatch()
     await handle.cancel()
     await harness.advance(20)
-    assert done == ["charge", "ship"]
+    assert done == ["reserve", "charge", "ship"]
 
 
 @pytest.mark.parametrize("recovery", ["retry", "replay"])
