@@ -144,7 +144,7 @@ async def list_tenants(
 class _PauseFinder:
     """Attribute the pauses of handlers to tenants.
 
-    A key's value is no proof, because another field can have the same text. The limit's
+    A key's value is not proof, because another field can have the same text. The limit's
     declarations or its generated name decide. If they cannot, as in a CLI without the
     application, one of the tenant's runs must have the key.
     """

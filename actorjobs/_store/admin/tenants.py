@@ -200,7 +200,7 @@ class TenantStore(Repository):
             return not exhausted or any(key in exhausted for key in partition.limit_keys)
 
         by_tenant = ahead.by_tenant
-        # The index is in the order of partitions, so a part of the queue is no fair sample.
+        # The index is in the order of partitions, so a part of the queue is not a fair sample.
         if not ahead.is_fair and len(due := self._read_due(connection, run, limit + 1)) <= limit:
             by_tenant = Counter(
                 str(row.tenant) for row in due if row.is_ahead and competes(PartitionKey.parse(str(row.partition_key)))
