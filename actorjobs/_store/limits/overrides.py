@@ -132,9 +132,8 @@ class LimitStore(Repository):
             included = [runs.c.id <= before]
         waiting = _count_by_key(connection, self._context, WAITING_SQL, *older)
         usages = compute_usage(connection, self._context, keys, waiting, *included)
-        return sorted(usages, key=lambda usage: (-usage.waiting, not usage.paused_until, -usage.running, usage.key))[
-            :limit
-        ]
+        usages.sort(key=lambda usage: (-usage.waiting, not usage.paused_until, -usage.running, usage.key))
+        return usages[:limit]
 
     @reads
     def heads(self, connection: Connection, run_ids: Collection[str]) -> dict[str, Head]:
