@@ -69,4 +69,7 @@ BEGIN
   IF to_regclass('public.actorjobs_encryption') IS NOT NULL THEN
     GRANT INSERT ON public.actorjobs_encryption TO jobs_client;
   END IF;
+  IF to_regclass('public.actorjobs_submissions') IS NOT NULL THEN
+    GRANT INSERT, UPDATE, DELETE ON public.actorjobs_previews, public.actorjobs_submissions TO jobs_client, jobs_reader;
+  END IF;
 END $$;

@@ -13,6 +13,7 @@ RELEASES = Path(__file__).with_name("releases")
 CHECKSUMS = {
     "versions/20270102_initial.py": "fdc4b6f17ae06085eacb334f4aba19136cd4372da4aef8ea5f484298743bdb22",
     "versions/20270105_release_0_3.py": "7e98b0026c04c574e40ef38651f8be34d9be908a39cbaf25a230b6f47585018d",
+    "versions/20270106_dashboard_forms.py": "6cc5a6ffa034c2657085bbafe0515ff66598d6e6e1f209d6d7827cc66709b46e",
     "v0_2_0_37d08071/store.sql": "85ead08784bdeeb10b450b8c184cf09ddb9d46f7624eebe8608e3609e7f4a892",
     "v0_2_0/messages.json": "1a860ace22db64c63677a91641015c142683526827d1a371a5ed231ee33276d2",
     "v0_2_0/store.sql": "c8e080b6c8378799ac43dab02e84f7378dc9a9933a3090e5a298e7b4a8d12aff",

@@ -37,6 +37,7 @@ ALLOWED = {
     # A released migration is frozen, so it cannot import the backends.
     "_store/schema/migrations/versions/20270102_initial.py": {"mariadb", "mysql", "postgresql", "sqlite"},
     "_store/schema/migrations/versions/20270105_release_0_3.py": {"mariadb", "mysql", "postgresql", "sqlite"},
+    "_store/schema/migrations/versions/20270106_dashboard_forms.py": {"mariadb", "mysql", "postgresql", "sqlite"},
     # The one list of backends.
     "_store/backends/registry.py": {directory.name for directory in DIRECTORIES},
     # The public API names the drivers whose raw connections `tx=` accepts.
