@@ -260,7 +260,7 @@ async def main(path: str) -> None:
     store = f"sqlite:///{path}"
 
     async def dana(request: object) -> User:
-        return User(name="Dana")
+        return User(name="Dana", role="operator")
 
     async with shop(store, clock=clock) as runtime:
         transport = httpx.ASGITransport(Dashboard(runtime, authorize=dana))

@@ -199,7 +199,9 @@ async def test_cause_is_redacted_with_its_own_secrets(harness: JobHarness) -> No
 async def test_dashboard_shows_a_cause_in_scope(harness: JobHarness, queues: list[str], is_shown: bool) -> None:
     handle = await start("Rejected", SECRET)
     await harness.advance(2)
-    browser = make_browser(Dashboard(harness.runtime, authorize=lambda _: User(name="ann", queues=queues)))
+    browser = make_browser(
+        Dashboard(harness.runtime, authorize=lambda _: User(name="ann", role="operator", queues=queues))
+    )
     response = await browser.get(f"/runs/{handle.id}")
     assert response.status_code == 200
     assert ("Rejected" in response.text) is is_shown

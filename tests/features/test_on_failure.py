@@ -395,7 +395,7 @@ async def test_pages_link_to_each_other(make_runtime: MakeRuntime) -> None:
     async with make_runtime(failing_jobs.charge) as runtime:
         handle = await failing_jobs.charge.dispatch(Order())
         callback = await wait_for_callback(runtime, handle.id)
-        transport = httpx.ASGITransport(Dashboard(runtime, authorize=lambda request: User(name="ann")))
+        transport = httpx.ASGITransport(Dashboard(runtime, authorize=lambda request: User(name="ann", role="operator")))
         async with httpx.AsyncClient(transport=transport, base_url="http://test") as http:
             for page, label, target in (
                 (handle.id, "Failure callback", callback.id),

@@ -156,7 +156,7 @@ class Shop:
 @asynccontextmanager
 async def open_shop(url: str) -> AsyncGenerator[Shop]:
     runtime = aj.Runtime(store=url, jobs=[order, mail, nightly, wait], schedules=SCHEDULES, grace=0)
-    dashboard = Dashboard(runtime, authorize=Tokens({"token-of-ann-0123": User(name="ann")}))
+    dashboard = Dashboard(runtime, authorize=Tokens({"token-of-ann-0123": User(name="ann", role="operator")}))
     app = Starlette()
     app.mount("/", dashboard)
     headers = {"authorization": "Bearer token-of-ann-0123"}

@@ -28,9 +28,9 @@ PAYLOAD = {
 }
 """A payload with secrets in a marked field, in a field with a sensitive name, and in a URL."""
 TOKENS = {
-    "token-of-ann-0123": User(name="ann"),
+    "token-of-ann-0123": User(name="ann", role="operator"),
     "token-of-bob-0123": User(name="bob", permissions=frozenset({"view"})),
-    "token-of-cat-0123": User(name="cat", tenants=["acme"]),
+    "token-of-cat-0123": User(name="cat", role="operator", tenants=["acme"]),
 }
 
 

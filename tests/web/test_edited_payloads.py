@@ -111,7 +111,7 @@ class FormReader(HTMLParser):
 @pytest.fixture
 async def users(runs_url: str) -> AsyncGenerator[Shop]:
     async with aj.Runtime(store=runs_url, jobs=[update, greet]) as runtime:
-        yield Shop(runtime, make_browser(Dashboard(runtime, authorize=lambda _: User(name="ann"))))
+        yield Shop(runtime, make_browser(Dashboard(runtime, authorize=lambda _: User(name="ann", role="operator"))))
 
 
 async def fill_in(users: Shop, path: str, **changes: str) -> Any:

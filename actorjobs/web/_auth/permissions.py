@@ -96,8 +96,8 @@ class User:
         Args:
             name: The principal to record in the audit log. Must not be empty.
             role: `"viewer"`, `"support"`, `"operator"` or `"admin"`. If both `role` and
-                `permissions` are omitted, the role is `"operator"`. `None` is rejected,
-                so that a failed role lookup cannot grant that default.
+                `permissions` are omitted, the role is `"viewer"`. `None` is rejected,
+                so that a failed role lookup cannot grant access.
             permissions: The permissions to grant in addition to those of the role.
             queues: Limit the user to runs in these queues.
             jobs: Limit the user to runs of these jobs.
@@ -124,7 +124,7 @@ class User:
         if role is not ...:
             role_permissions = ROLES[role]
         elif permissions is None:
-            role_permissions = ROLES["operator"]
+            role_permissions = ROLES["viewer"]
         object.__setattr__(self, "name", name)
         object.__setattr__(self, "permissions", role_permissions.union(permissions or ()))
         object.__setattr__(self, "_scope", Scope.of(queues=queues, jobs=jobs, tenants=tenants))
@@ -264,13 +264,29 @@ def local_user(request: Request) -> User | None:
     except ValueError:
         return None
     is_forwarded = any(name in request.headers for name in _PROXY_HEADERS)
-    return User(name="local") if host in _LOOPBACK_HOSTS and not is_forwarded else None
+    return User(name="local", role="operator") if host in _LOOPBACK_HOSTS and not is_forwarded else None
 
 
 async def resolve_user(authorize: Authorize, request: Request) -> User | None:
-    """Call `authorize`, and await the result if necessary."""
-    result = authorize(request)
-    return await result if inspect.isawaitable(result) else result
+    """Call `authorize`, and await the result if necessary.
+
+    Returns:
+        The user, or `None` if the result is false.
+
+    Raises:
+        InvalidOption: The result is true, but not a `User`.
+    """
+    result: object = authorize(request)
+    if inspect.isawaitable(result):
+        result = await result
+    if isinstance(result, User):
+        return result
+    if result:
+        raise InvalidOption(
+            f"Expected authorize to return a User or None, got {type(result).__name__}. "
+            'To grant access, return User(name="ann", role="operator").'
+        )
+    return None
 
 
 def is_same_origin(request: Request) -> bool:

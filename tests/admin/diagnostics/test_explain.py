@@ -133,7 +133,7 @@ async def test_snapshot_query_count_is_independent_of_run_count(stores: Stores, 
         ({"expires_at": ago(-5)}, {}, [worker()], "queued", "expires in 5.0 s"),
         ({"expires_at": ago(-5)}, {}, [], "no worker", "expires in 5.0 s"),
         ({}, {"is_paused": True, "reason": "db down"}, [worker()], "paused", "is paused: db down"),
-        ({}, {"is_paused": True}, [], "paused", "no reason given"),
+        ({}, {"is_paused": True}, [], "paused", "is paused."),
         ({}, {}, [worker(jobs={"other": 1})], "unknown job", "No worker on queue mail has the job mail:send"),
         (
             {"version": 3},

@@ -55,7 +55,7 @@ async def test_audit_log_is_append_only_on_mariadb_and_mysql(restricted_url: str
 
 
 def new_browser(runtime: aj.Runtime) -> httpx.AsyncClient:
-    transport = httpx.ASGITransport(Dashboard(runtime, authorize=Tokens({TOKEN: User(name="ann")})))
+    transport = httpx.ASGITransport(Dashboard(runtime, authorize=Tokens({TOKEN: User(name="ann", role="operator")})))
     return httpx.AsyncClient(transport=transport, base_url="http://test", follow_redirects=True)
 
 

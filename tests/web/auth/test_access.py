@@ -177,7 +177,7 @@ def test_local_user_requires_a_loopback_host_and_no_proxy(host: str, is_local: b
 @pytest.mark.slow
 async def test_can_be_mounted_in_fastapi_behind_a_proxy(shop: Shop) -> None:
     app = FastAPI()
-    app.mount("/jobs", Dashboard(shop.runtime, authorize=lambda request: User(name="ann")))
+    app.mount("/jobs", Dashboard(shop.runtime, authorize=lambda request: User(name="ann", role="operator")))
     transport = httpx.ASGITransport(app, root_path="/shop")  # as with `uvicorn --root-path /shop`
     async with httpx.AsyncClient(transport=transport, base_url="http://test/shop/jobs") as browser:
         page = await browser.get("/runs")
@@ -246,7 +246,7 @@ def test_assets_are_small_and_htmx_is_unmodified() -> None:
 
 @pytest.mark.slow
 async def test_can_be_mounted_in_litestar(shop: Shop) -> None:
-    mounted = Dashboard(shop.runtime, authorize=lambda request: User(name="ann"))
+    mounted = Dashboard(shop.runtime, authorize=lambda request: User(name="ann", role="operator"))
 
     async def call_like_litestar(scope: Scope, receive: Receive, send: Send) -> None:
         path = scope["path"].removeprefix("/ops/jobs").rstrip("/") + "/"

@@ -25,13 +25,14 @@ class Users:
     """A dashboard whose current user a test can switch."""
 
     def __init__(self, runtime: aj.Runtime) -> None:
-        self.user = User(name="eve")
+        self.user = User(name="eve", role="operator")
         app = Starlette()
         app.mount("/ops/jobs", Dashboard(runtime, authorize=lambda _: self.user))
         self.shop = Shop(runtime, make_browser(app))
 
     def switch(self, **options: Any) -> Shop:
-        self.user = User(name="eve", **options)
+        default: dict[str, Any] = {} if "permissions" in options else {"role": "operator"}
+        self.user = User(name="eve", **default | options)
         return self.shop
 
     async def request(self, method: str, path: str, body: dict[str, Any] | None = None) -> Any:

@@ -18,13 +18,13 @@ from actorjobs.web import Dashboard, User
 from tests.web.conftest import MARKUP, Order, make_browser, order, slow
 
 USERS = {
-    "operator": User(name="operator"),
+    "operator": User(name="operator", role="operator"),
     "viewer": User(name="viewer", role="viewer"),
-    "acme": User(name="acme", tenants=["acme"]),
-    "queue": User(name="queue", queues=["slow"]),
-    "job": User(name="job", jobs=["shop:order"]),
-    "nothing": User(name="nothing", tenants=[]),
-    "no queues": User(name="no queues", queues=[]),
+    "acme": User(name="acme", role="operator", tenants=["acme"]),
+    "queue": User(name="queue", role="operator", queues=["slow"]),
+    "job": User(name="job", role="operator", jobs=["shop:order"]),
+    "nothing": User(name="nothing", role="operator", tenants=[]),
+    "no queues": User(name="no queues", role="operator", queues=[]),
 }
 
 

@@ -51,7 +51,7 @@ async def test_counts_do_not_leak_secrets_without_a_worker(sqlite_url: str, fiel
     async with aj.Runtime(store=sqlite_url, jobs=[pay]).client():
         run = await pay.dispatch(Transfer(iban="DE4711"))
     async with aj.Runtime(store=sqlite_url, jobs=[pay] if knows_job else []).client() as runtime:
-        site = httpx.ASGITransport(Dashboard(runtime, authorize=lambda _: User(name="ann")))
+        site = httpx.ASGITransport(Dashboard(runtime, authorize=lambda _: User(name="ann", role="operator")))
         async with httpx.AsyncClient(transport=site, base_url="http://test/api/v1") as api:
             correct, wrong = [
                 await api.post("/bulk", json={"action": "cancel", "dry_run": True, "q": f"{field}:{guess}"})
@@ -135,7 +135,7 @@ async def test_every_guess_by_dispatch_is_audited(sqlite_url: str, unique: aj.Un
     headers = {} if unique else {"idempotency-key": "known"}
     async with aj.Runtime(store=sqlite_url, jobs=[guess]).client() as runtime:
         run = await guess.options(idempotency_key="known").dispatch(Transfer(iban="DE4711"))
-        site = httpx.ASGITransport(Dashboard(runtime, authorize=lambda _: User(name="ann")))
+        site = httpx.ASGITransport(Dashboard(runtime, authorize=lambda _: User(name="ann", role="operator")))
         async with httpx.AsyncClient(transport=site, base_url="http://test") as web:
             for iban in ("DE4710", "DE4711"):
                 await web.post(
@@ -169,7 +169,7 @@ async def test_rejected_edit_is_audited_and_redacted(sqlite_url: str) -> None:
     async with aj.Runtime(store=sqlite_url, jobs=[refund]).client() as runtime:
         run = await refund.dispatch(Refund(iban="DE0815"))
         await runtime.runs.cancel(run.id)
-        site = httpx.ASGITransport(Dashboard(runtime, authorize=lambda _: User(name="ann")))
+        site = httpx.ASGITransport(Dashboard(runtime, authorize=lambda _: User(name="ann", role="operator")))
         async with httpx.AsyncClient(transport=site, base_url="http://test") as web:
             responses = [
                 await web.post(f"/runs/{run.id}/edit", data={"field.text.iban": REDACTED, "field.json.cents": "-1"}),
