@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Any
 
 import typer
 
+from actorjobs._admin.diagnostics.worker_states import WorkerState, get_worker_state
 from actorjobs._cli.connection import JsonOption, with_client
 from actorjobs._cli.fitted_table import Column, print_list
-from actorjobs._cli.output import print_line, print_table
+from actorjobs._cli.output import format_time, print_line, print_table
 from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.reports import WorkerInfo
@@ -30,21 +32,24 @@ LIST_COLUMNS = (
 @with_client
 async def list_workers(runtime: Runtime, as_json: JsonOption = False) -> None:
     """List the active and recently dead workers with their queues, actors and errors."""
-    workers = await get_admin(runtime).reports.workers()
+    reports = get_admin(runtime).reports
+    workers = await reports.workers()
     workers.sort(key=lambda worker: (worker.is_dead, worker.host, worker.id))
-    print_list([_describe(worker) for worker in workers], LIST_COLUMNS, _format_row, as_json)
+    now = await reports.now()
+    print_list([_describe(worker, now) for worker in workers], LIST_COLUMNS, _format_row, as_json)
     if not as_json:
         for worker in workers:
             _print_actors(worker)
 
 
-def _describe(worker: WorkerInfo) -> dict[str, Any]:
+def _describe(worker: WorkerInfo, now: datetime) -> dict[str, Any]:
     metadata = worker.metadata or WorkerMetadata()
     unavailable = {f"queue {queue}": error for queue, error in metadata.unavailable_queues.items()}
     return {
         "id": worker.id,
         "host": worker.host,
         "pid": worker.pid,
+        "state": get_worker_state(worker, now),
         "is_dead": worker.is_dead,
         "started_at": worker.started_at,
         "last_heartbeat_at": worker.last_heartbeat_at,
@@ -59,7 +64,9 @@ def _describe(worker: WorkerInfo) -> dict[str, Any]:
 def _format_row(worker: dict[str, Any]) -> tuple[object, ...]:
     queues = ",".join(f"{name}:{concurrency}" for name, concurrency in worker["queues"].items())
     errors = "; ".join(f"{component}: {error}" for component, error in worker["errors"].items())
-    status = "dead" if worker["is_dead"] else errors or "active"
+    status = worker["state"]
+    if errors and status is not WorkerState.DEAD:
+        status = f"{status}: {errors}"
     return (
         worker["id"],
         worker["host"],
@@ -88,4 +95,6 @@ def _print_actors(worker: WorkerInfo) -> None:
         if reason is not None:
             print_line(f"Queue {queue} is unavailable: {reason}")
         if status.last_error is not None:
-            print_line(f"Last actor error in queue {queue}: {status.last_error}")
+            at = "" if status.last_error_at is None else f" at {format_time(status.last_error_at, 'seconds')}"
+            label = "Last" if metadata.has_failing_actors(queue) else "Resolved"
+            print_line(f"{label} actor error in queue {queue}{at}: {status.last_error}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import timedelta
@@ -13,6 +14,7 @@ from starlette.responses import Response
 from actorjobs._store.admin.error_groups import HALF_AN_HOUR
 from actorjobs._store.reports import ErrorGroup
 from actorjobs._store.search.statistics import bucket_starts
+from actorjobs.errors import RunNotFound
 from actorjobs.web._pages.run_table import build_rows
 from actorjobs.web._render import charts
 from actorjobs.web._render.formatting import plural
@@ -23,6 +25,7 @@ BUCKETS: Final = 48
 """The number of half-hour buckets in a chart."""
 NEW_GROUP_AGE: Final = timedelta(hours=1)
 MAX_RUNS: Final = 20
+_GROUP_ID = re.compile("[0-9a-f]{16}")
 
 
 async def load_error_groups(ctx: RequestContext) -> list[ErrorGroup]:
@@ -54,6 +57,7 @@ async def list_error_groups(ctx: RequestContext) -> Response:
     return await ctx.render.page(
         "errors.html",
         groups=groups,
+        ungrouped=max(await ctx.data.count_dead_letters() - sum(group.dead_lettered for group in groups), 0),
         new_ids={group.id for group in groups if now - group.first_at < NEW_GROUP_AGE},
         sparklines={group_id: _draw_chart(series) for group_id, series in counts.items()},
         chart=_draw_chart(totals),
@@ -68,7 +72,14 @@ def _draw_chart(counts: Sequence[int]) -> object:
 async def show_error_group(ctx: RequestContext) -> Response:
     """Render an error group with its latest error and its newest runs."""
     criteria = ctx.scope.restrict()
-    group = await ctx.runtime.errors.get(ctx.request.path_params["id"], **criteria)
+    group_id = ctx.request.path_params["id"]
+    try:
+        group = await ctx.runtime.errors.get(group_id, **criteria)
+    except RunNotFound:
+        if not _GROUP_ID.fullmatch(group_id):
+            raise
+        # A group exists only while it has failing runs. The page stays live, because they may fail again.
+        return await ctx.render.page("empty_error_group.html", group_id=group_id)
     example = await ctx.data.run(group.example)
     [redacted] = await ctx.redactor.redact([example])
     return await ctx.render.page(

@@ -69,6 +69,13 @@ def format_count(number: float) -> str:
     return f"{number:,.0f}".replace(",", "\N{NARROW NO-BREAK SPACE}")
 
 
+def format_slot_usage(running: int, slots: int) -> str:
+    """Format the usage of slots, such as `1 of 2`. Runs in progress outlast a reduction in slots."""
+    if running > slots:
+        return f"{format_count(running)} running, {plural(slots, 'slot')}"
+    return f"{format_count(running)} of {format_count(slots)}"
+
+
 def format_json(value: object) -> str:
     """Format a value as indented JSON. Integers keep all their digits."""
     return orjson.dumps(value, default=str, option=orjson.OPT_INDENT_2).decode()

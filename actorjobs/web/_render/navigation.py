@@ -51,7 +51,7 @@ async def load_badges(user: User, data: Queries) -> dict[str, tuple[str, str]]:
     with suppress(ActorJobsError):  # The page itself reports store errors.
         if get_scope(user).is_unrestricted:  # The counts cover all runs, so scoped users must not see them.
             active = (BatchState.OPEN, BatchState.RUNNING)
-            badges["/errors"] = sum(queue.dead_lettered for queue in (await data.backlog()).queues.values()), "", "bad"
+            badges["/errors"] = await data.count_dead_letters(), "", "bad"
             badges["/queues"] = sum(queue.is_paused for queue in await data.queues()), " paused", "warn"
             paused = sum(schedule.state is ScheduleState.PAUSED for schedule in await data.schedules())
             badges["/schedules"] = paused, " paused", "warn"

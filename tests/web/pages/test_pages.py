@@ -509,7 +509,7 @@ async def test_error_group_is_replayed(shop: Shop) -> None:
     while len(await shop.runtime.runs.list(state="dead_lettered", replayed=False)) < 2:
         await asyncio.sleep(0.02)
     assert (await shop.runtime.errors.get(group.id)).dead_lettered == 2  # Replayed runs no longer count.
-    assert "has no failing runs" in await shop.text("/errors/0123456789abcdef", 404)
+    assert "has no failing runs" in await shop.text("/errors/unknown", 404)
 
 
 @pytest.mark.slow
