@@ -20,6 +20,7 @@ import actorjobs as aj
 from actorjobs.web import Dashboard
 from actorjobs.web._auth.permissions import local_user
 from tests.store.conformance.support import envelope
+from tests.support.actor_status import FAILING, HEALTHY, register_workers
 from tests.support.waiting import TIMEOUT_SECONDS
 from tests.web.conftest import Order, Shop, order, slow
 
@@ -156,6 +157,7 @@ async def test_pages_update_live_until_live_updates_are_disabled(page: Page, sit
     await order.dispatch(Order(id=2))
     await asyncio.sleep(4)
     await expect(page.locator("tbody tr")).to_have_count(1)  # Updates pause while a row is selected.
+    await expect(page.locator("#live")).to_have_text("Paused")
     await row.get_by_role("checkbox").uncheck()
     await expect(page.locator("tbody tr")).to_have_count(2, timeout=60_000)
     await page.get_by_role("button", name="Live").click()
@@ -266,13 +268,16 @@ async def test_pages_pass_accessibility_checks(browser: Browser, site: tuple[Sho
     await site[0].runtime.queues.pause("slow", reason="a test")
     await slow.dispatch()
     await order.dispatch(Order(id=3), delay=3600)
+    await register_workers(site[0].runtime.store, failing=FAILING, dead=HEALTHY)
+    workers = site[0].runtime.store.workers
+    await workers.declare_dead([worker for worker in await workers.list() if worker.id == "dead"])
     await site[0].runtime.schedules.put(aj.Schedule("orders:daily", job=order, payload=Order(id=8), cron="0 7 * * *"))
     [group, *_] = await site[0].runtime.errors.list()
     run = f"/runs/{failed.id}"
     paths = ["/", "/runs", "/runs?q=order", run, f"{run}/edit", "/errors", f"/errors/{group.id}", "/queues", "/workers"]
     paths += ["/tenants", "/limits"]
     paths += ["/jobs", "/jobs/shop:order", "/schedules", "/batches", f"/batches/{batch.id}", "/audit"]
-    paths += [f"/runs/bulk?action=retry&id={failed.id}", "/runs?q=since:never"]
+    paths += [f"/runs/bulk?action=retry&id={failed.id}", "/runs?q=since:never", "/runs?q=state:dead_lettered"]
     for width in (1280, 320):
         context = await browser.new_context(color_scheme=scheme, viewport={"width": width, "height": 700})
         page = await context.new_page()
@@ -307,3 +312,74 @@ async def test_chart_labels_do_not_overlap(page: Page, site: tuple[Shop, str]) -
     await expect(labels).to_have_text(["code paused orders", "code resumed orders"] * 2, timeout=60_000)
     spans = await labels.evaluate_all("labels => labels.map(l => l.getBBox()).map(b => [b.y, b.y + b.height])")
     assert all(bottom <= top for (_, bottom), (top, _) in pairwise(spans))
+
+
+@pytest.mark.long
+async def test_typed_text_survives_live_updates(page: Page, site: tuple[Shop, str]) -> None:
+    await page.goto(f"{site[1]}/queues")
+    indicator = page.locator("#live")
+    await page.get_by_role("button", name="Pause orders").click()
+    await page.get_by_role("dialog").get_by_label("Reason").fill("the bank")
+    await expect(indicator).to_have_text("Paused")
+    await page.keyboard.press("Escape")
+    await page.get_by_label("Concurrency of slow").fill("7")
+    await expect(indicator).to_have_text("Live")
+    read_fields = "forms => forms.map(form => [...new FormData(form)])"
+    forms = page.locator("#pause-orders form, #settings-slow form")
+    fields = await forms.evaluate_all(read_fields)
+    await site[0].runtime.store.dispatches.insert([envelope(queue="archive")])  # Its row comes first.
+    await expect(page.locator("#queue-archive")).to_be_visible(timeout=60_000)
+    assert await forms.evaluate_all(read_fields) == fields
+    await expect(page.get_by_label("Concurrency of slow")).to_be_focused()
+    await expect(page.get_by_label("Concurrency of orders")).to_have_value("")
+
+
+@pytest.mark.long
+async def test_page_with_a_form_is_not_live(page: Page, site: tuple[Shop, str]) -> None:
+    await page.goto(f"{site[1]}/jobs/shop:order")
+    await expect(page.locator("#live")).to_have_text("Not live")
+
+
+@pytest.mark.long
+async def test_open_pages_report_a_recovered_group_and_a_deleted_run(browser: Browser, site: tuple[Shop, str]) -> None:
+    failed = await site[0].finished_run(-1)
+    [group] = await site[0].runtime.errors.list()
+    async with await browser.new_page() as group_page, await browser.new_page() as run_page:
+        await group_page.goto(f"{site[1]}/errors/{group.id}")
+        await run_page.goto(f"{site[1]}/runs/{failed.id}")
+        await site[0].runtime.runs.delete(failed.id)
+        await expect(group_page.locator("h1")).to_have_text("No failing runs", timeout=60_000)
+        await expect(group_page.locator("#live")).to_have_text("Live")
+        await expect(run_page.locator("#connection-status")).to_have_text("This no longer exists", timeout=60_000)
+        await expect(run_page.locator("#live")).to_have_text("Not live")
+
+
+@pytest.mark.parametrize("path", ["/", "/jobs/shop:order"])
+@pytest.mark.long
+async def test_first_visit_shows_local_times(browser: Browser, site: tuple[Shop, str], path: str) -> None:
+    async with await browser.new_context(timezone_id="Asia/Tokyo") as context:
+        await context.add_cookies([{"name": "actorjobs_live", "value": "off", "url": site[1]}])
+        page = await context.new_page()
+        await page.goto(site[1] + path, wait_until="commit")
+        await expect(page.locator(".foot")).to_contain_text("Times are in Asia/Tokyo")
+
+
+@pytest.mark.long
+async def test_long_names_and_reasons_leave_the_controls_of_schedules_visible(
+    page: Page, site: tuple[Shop, str]
+) -> None:
+    schedules = site[0].runtime.schedules
+    await schedules.put(aj.Schedule("n" * 100, job=order, payload=Order(id=1), cron="0 7 * * *"))
+    await schedules.pause("n" * 100, reason="The bank is closed. " * 20)
+    await page.goto(f"{site[1]}/schedules")
+    for width in (1280, 1000, 320):
+        await page.set_viewport_size({"width": width, "height": 1200})
+        await expect(page.get_by_role("button", name="Resume")).to_be_in_viewport(ratio=1)
+
+
+@pytest.mark.long
+async def test_labels_precede_their_values_on_a_phone(browser: Browser, site: tuple[Shop, str]) -> None:
+    async with await browser.new_page(viewport={"width": 390, "height": 844}) as page:
+        await page.goto(f"{site[1]}/queues")
+        cell = page.locator("#settings-orders td:has(form)")
+        assert await cell.evaluate("td => getComputedStyle(td, '::before').content") == '"concurrency per worker: "'

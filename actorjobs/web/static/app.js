@@ -9,43 +9,89 @@ const setCookie = (name, value) => {
   document.cookie = `actorjobs_${name}=${value}; path=/; max-age=31536000; samesite=strict`;
 };
 
-// The server formats all times in the browser's time zone.
+// The server formats all times in the cookie's time zone, so a page that predates the cookie is reloaded.
 const zone = encodeURIComponent(Intl.DateTimeFormat().resolvedOptions().timeZone);
-if (getCookie("zone") !== zone) {
+if ((getCookie("zone") ?? "UTC") !== zone) {
   setCookie("zone", zone);
-  if (getCookie("zone") === zone && $("time")) setTimeout(refresh, 0);
+  if (getCookie("zone") === zone) location.reload();
 }
 
 // --- Live updates: the page reloads its content when the server signals a change ---
 
 const REFRESH_DELAY_MS = 2000;
 const MAX_SILENCE_MS = 30000;
+const INDICATORS = {
+  live: ["Live", "Turn off live updates"],
+  held: ["Paused", "Updates resume when nothing is open or selected"],
+  off: ["Not live", "Turn on live updates"],
+  unavailable: ["Not live", "This page is not being updated"],
+};
 let stream = null;
 let timer = null;
 let lastContact = Date.now();
 let lastUpdate = Date.now(); // The stream stays connected during a database outage.
 
+const isLivePage = () => $("#main").hasAttribute("hx-get");
+const isEnabled = () => getCookie("live") !== "off";
+
 function refresh() {
   $("#main").dispatchEvent(new Event("refresh"));
 }
 
-// A refresh must not disturb a selection, an open menu, typed text or a chart readout.
-const isBusy = () =>
-  $("#main [name=id]:checked, #main [popover]:popover-open, #main details[open][name], #minute:not(:empty)") !== null ||
-  $$("#main input:not([type=checkbox]), #main textarea").some((input) => input.value !== input.defaultValue);
+// The page holds still under a selection, an open dialog or menu, and a chart readout.
+const isHeld = () =>
+  $("#main [name=id]:checked, #main [popover]:popover-open, #main details[open][name], #minute:not(:empty)") !== null;
+
+function isEdited(field) {
+  if (field.options) {
+    const defaultIndex = [...field.options].findIndex((option) => option.defaultSelected);
+    return field.selectedIndex !== Math.max(defaultIndex, 0);
+  }
+  if (field.matches("[type=checkbox], [type=radio]")) return field.checked !== field.defaultChecked;
+  return field.value !== field.defaultValue;
+}
+
+// A refresh skips a form that is in use, so that it keeps its text and its hidden fields.
+//
+// htmx pairs old and new elements by the nearest ID, which may belong to another row by now. The form is then reset
+// instead, because text that was typed for one queue or tenant must not be submitted for another.
+function keepFormsInUse(html) {
+  const identify = (form) =>
+    [form.closest("[id]")?.id, form.getAttribute("action"), form.querySelector("h2")?.textContent].join("\n");
+  const incoming = [...new DOMParser().parseFromString(html, "text/html").forms].map(identify);
+  for (const form of $$("#main form[method=post]")) {
+    const hasEdits = [...form.querySelectorAll("input, textarea, select")].some(isEdited);
+    const isKept = (hasEdits || form.contains(document.activeElement)) && incoming.includes(identify(form));
+    form.toggleAttribute("hx-morph-skip", isKept);
+    if (hasEdits && !isKept) form.reset();
+  }
+}
 
 function scheduleRefresh() {
   timer ??= setTimeout(() => {
     timer = null;
-    if (isBusy()) scheduleRefresh();
+    if (!isEnabled()) return;
+    if (isHeld()) scheduleRefresh();
     else refresh();
   }, REFRESH_DELAY_MS);
 }
 
+function getLiveState() {
+  if (!isEnabled()) return "off";
+  if (!isLivePage() || document.body.classList.contains("stale")) return "unavailable";
+  return isHeld() ? "held" : "live";
+}
+
+function updateIndicator() {
+  const button = $("#live");
+  button.dataset.state = getLiveState();
+  [button.lastElementChild.textContent, button.title] = INDICATORS[button.dataset.state];
+  button.setAttribute("aria-pressed", isEnabled());
+}
+
 function syncStream() {
-  const isEnabled = getCookie("live") !== "off";
-  $("#live").setAttribute("aria-pressed", isEnabled);
-  const shouldConnect = isEnabled && $("#main").hasAttribute("hx-get") && !document.hidden;
+  updateIndicator();
+  const shouldConnect = isEnabled() && isLivePage() && !document.hidden;
   if (shouldConnect && !stream) {
     stream = new EventSource(document.body.dataset.live);
     stream.addEventListener("open", () => {
@@ -67,27 +113,43 @@ function syncStream() {
 // Mark the page as stale, so that old data is not mistaken for current data.
 function showConnectionStatus(status) {
   const since = new Date(lastUpdate).toLocaleTimeString([], { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
-  $("#connection-status").replaceChildren(
-    status === "signed out"
-      ? Object.assign(document.createElement("a"), { href: location.href, textContent: "Sign in again" })
-      : status
-        ? `Disconnected since ${since}`
-        : "",
-  );
-  document.body.classList.toggle("stale", Boolean(status));
+  const notices = {
+    current: "",
+    offline: `Disconnected since ${since}`,
+    gone: "This no longer exists",
+    "signed out": Object.assign(document.createElement("a"), { href: location.href, textContent: "Sign in again" }),
+  };
+  $("#connection-status").replaceChildren(notices[status]);
+  document.body.classList.toggle("stale", status !== "current");
+  updateIndicator();
   if (status === "offline") setTimeout(scheduleRefresh, REFRESH_DELAY_MS);
+}
+
+function getConnectionStatus(response, text) {
+  const isPage = text.includes('id="main"');
+  if (isPage && response.status === 200) return "current";
+  if (isPage && response.status === 404) return "gone";
+  return [200, 401, 403].includes(response.status) ? "signed out" : "offline";
 }
 
 document.addEventListener("htmx:after:request", (event) => {
   const { response, text } = event.detail.ctx;
-  const isPage = response.status === 200 && text.includes('id="main"');
-  if (isPage) lastContact = lastUpdate = Date.now();
-  else event.preventDefault(); // Only a dashboard page may replace the content.
-  showConnectionStatus(isPage ? "" : [200, 401, 403].includes(response.status) ? "signed out" : "offline");
+  const status = getConnectionStatus(response, text);
+  showConnectionStatus(status);
+  if (status !== "current") {
+    event.preventDefault(); // Only a dashboard page may replace the content.
+  } else if (isHeld()) {
+    event.preventDefault(); // The hold began during the request.
+    scheduleRefresh();
+  } else {
+    lastContact = lastUpdate = Date.now();
+    keepFormsInUse(text);
+  }
 });
 document.addEventListener("htmx:error", () => showConnectionStatus("offline"));
+document.addEventListener("toggle", updateIndicator, { capture: true }); // The event does not bubble.
 setInterval(() => {
-  if (stream && Date.now() - lastContact > MAX_SILENCE_MS) refresh();
+  if (stream && Date.now() - lastContact > MAX_SILENCE_MS) scheduleRefresh();
 }, MAX_SILENCE_MS);
 
 const toggleLive = () => {
@@ -106,6 +168,7 @@ function toggleTheme() {
 // --- Row selection ---
 
 function updateSelection() {
+  updateIndicator();
   const checkboxes = $$("[name=id]");
   const selected = checkboxes.filter((checkbox) => checkbox.checked).length;
   const selectAll = $("#select-all");
@@ -167,6 +230,7 @@ function showReadout(chart, at) {
   chart.dataset.at = isSelected ? at : length;
   chart.querySelector(".cross").setAttribute("x", isSelected ? at : -9);
   $("#minute").textContent = isSelected ? values("labels")[at] : "";
+  updateIndicator();
   $$("#reading [data-of]").forEach((element) => {
     element.dataset.total ??= element.textContent;
     element.textContent = isSelected ? values(element.dataset.of)[at] : element.dataset.total;
