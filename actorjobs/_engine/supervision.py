@@ -36,6 +36,7 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from contextvars import Context
 from dataclasses import dataclass
+from datetime import datetime
 from enum import Enum, auto
 from functools import partial
 from typing import TypeVar
@@ -93,6 +94,7 @@ class Restarts:
         """The name of the actor class."""
         self.counts = Counter[str]()
         self.last_error: str | None = None
+        self.last_error_at: datetime | None = None
         self.has_started = False
         """Whether any instance has ever become ready."""
         self.has_failed_check = False
@@ -126,6 +128,7 @@ class Restarts:
 
     def record_error(self, summary: str) -> None:
         self.last_error = clip(" ".join(summary.split()), MAX_REASON_LENGTH)
+        self.last_error_at = self._clock.now()
 
     def record_request(self, claim: Claim) -> None:
         """Record that a run has replaced the pool by raising `RestartActor`."""

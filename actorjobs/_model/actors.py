@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from datetime import datetime
 from enum import StrEnum
 
 
@@ -34,9 +35,11 @@ class ActorStatus:
         restarts: The number of instances that were replaced since the worker started,
             by `RestartReason`.
         last_error: The latest error of any instance, even if the pool has recovered.
+        last_error_at: The time of that error, if known.
     """
 
     name: str
     ready: int
     restarts: Mapping[str, int]
     last_error: str | None
+    last_error_at: datetime | None = None

@@ -484,6 +484,7 @@ def _load_templates() -> Environment:
     filters.update(
         ago=_ago_filter,
         short_id=shorten_id,
+        slot_usage=formatting.format_slot_usage,
         clock=_clock_filter,
         count=formatting.format_count,
         duration=format_duration,

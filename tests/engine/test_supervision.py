@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import wraps
 from typing import Any
+from unittest.mock import ANY
 
 import anyio
 import pytest
@@ -350,7 +351,11 @@ class TestActors:
 
         pool = await engine.start_pool(make_actor=make)
         assert get_status(pool) == ActorStatus(
-            name="Actor", ready=0, restarts={"start_failed": 1}, last_error="SystemExit: smtp://user:***@mail is down"
+            name="Actor",
+            ready=0,
+            restarts={"start_failed": 1},
+            last_error="SystemExit: smtp://user:***@mail is down",
+            last_error_at=ANY,
         )
 
     async def test_start_that_returns_despite_its_interruption_is_stopped(self, engine: Engine) -> None:

@@ -184,7 +184,7 @@ async def test_only_a_tick_that_creates_a_run_cancels_the_last_run(store: Store,
 
 
 async def test_last_run_is_replaced_once_it_has_finished_or_by_its_replay(store: Store) -> None:
-    await put(store, schedule())
+    await put(store, schedule(overlap="skip"))
     done, dead = [await create_run_in(store, state) for state in (RunState.SUCCEEDED, RunState.DEAD_LETTERED)]
     for run in (done, dead):
         await store.schedules.record_run("a", run.id)

@@ -194,7 +194,7 @@ class QueueStore(Repository):
         now = self._context.now(connection)
         retrying = self._count_in_state(connection, RunState.RETRYING, runs.c.available_at > now)
         due_retries = self._count_in_state(connection, RunState.RETRYING, runs.c.available_at <= now)
-        dead = self._count_in_state(connection, RunState.DEAD_LETTERED)
+        dead = self._count_in_state(connection, RunState.DEAD_LETTERED, runs.c.replayed_as.is_(None))
         waiting, running = self._count_by_queue(connection, WAITING_SQL, RUNNING_SQL, now=now)
         scheduled = self._count_scheduled(connection)
         query = _PauseState.select(queues).where(queues.c.namespace == self._context.namespace)

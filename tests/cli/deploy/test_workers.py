@@ -29,7 +29,7 @@ def test_json_has_the_actors_and_the_errors_of_unavailable_queues(cli: Cli) -> N
     assert failing["errors"] == {"queue mail": FAILING.unavailable_queues["mail"]}
     assert restarting["errors"] == {}
     assert restarting["actors"] == {
-        "mail": {"name": "Mailer", "ready": 1, "restarts": RESTARTS, "last_error": HOSTILE_ERROR}
+        "mail": {"name": "Mailer", "ready": 1, "restarts": RESTARTS, "last_error": HOSTILE_ERROR, "last_error_at": None}
     }
 
 
@@ -45,10 +45,10 @@ def test_actors_fit_in_80_columns(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> 
     assert all(len(line) <= 80 for line in output.splitlines() if "OSError" not in line)
 
 
-def test_worker_with_an_unavailable_queue_is_not_active(cli: Cli) -> None:
+def test_worker_with_an_unavailable_queue_is_degraded(cli: Cli) -> None:
     register(failing=FAILING)
     output = cli("workers", "list")[1]
-    assert "active" not in output
+    assert "degraded: queue mail" in output
     assert "queue mail: An actor failed to start: OSError" in output
     assert "Queue mail is unavailable: An actor failed to start: OSError" in output
     assert "\x1b" not in output
