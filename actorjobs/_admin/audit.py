@@ -60,6 +60,7 @@ class Audit:
         since: datetime | None = None,
         principal: str | None = None,
         action: str | None = None,
+        target: str | None = None,
         limit: int = 100,
         cursor: int | None = None,
     ) -> Sequence[AuditEntry]:
@@ -69,6 +70,8 @@ class Audit:
             since: Include only entries written at or after this timezone-aware time.
             principal: Include only entries of this principal.
             action: Include only entries with this action, such as `"cancel"`.
+            target: Include only entries whose target contains this text, ignoring case.
+                A run ID finds the entries that name the run.
             limit: The maximum number of entries, from 1 to 1,000.
             cursor: The `id` of the last entry on the previous page.
 
@@ -82,6 +85,7 @@ class Audit:
         """
         principal = check_string(principal, "principal")
         action = check_string(action, "action")
+        target = check_string(target, "target")
         check_integer(limit, "limit", low=1, high=MAX_PAGE_SIZE)
         if cursor is not None:
             check_integer(cursor, "cursor", low=0, high=2**63 - 1)
@@ -89,7 +93,13 @@ class Audit:
         actions = None if action is None else [action]
         since = to_utc("since", since)
         return await self._entries.list(
-            limit, cursor=cursor, since=since, principal=principal, actions=actions, tenant=self._guard.default_scope
+            limit,
+            cursor=cursor,
+            since=since,
+            principal=principal,
+            actions=actions,
+            target=target,
+            tenant=self._guard.default_scope,
         )
 
     async def export(self, *, since: datetime | None = None) -> AsyncIterator[AuditEntry]:

@@ -40,12 +40,13 @@ async def list_entries(
     since: Since = None,
     principal: Annotated[str | None, typer.Option(help="Only entries for this user or service.")] = None,
     action: Annotated[str | None, typer.Option(help="Only this action, such as delete, reveal or cancel.")] = None,
+    target: Annotated[str | None, typer.Option(help="Only targets that contain this text, such as a run ID.")] = None,
     limit: Annotated[int, typer.Option(min=1, max=MAX_PAGE_SIZE, help="Show at most this many entries.")] = 50,
     as_json: JsonOption = False,
 ) -> None:
     """List the newest entries."""
     start = None if since is None else parse_time("--since", since)
-    entries = await runtime.audit.list(since=start, principal=principal, action=action, limit=limit)
+    entries = await runtime.audit.list(since=start, principal=principal, action=action, target=target, limit=limit)
     print_list(entries, LIST_COLUMNS, attrgetter(*(column.name for column in LIST_COLUMNS)), as_json)
 
 

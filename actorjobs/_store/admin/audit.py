@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from sqlalchemy import Connection, delete, func, insert, select
+from sqlalchemy import Connection, delete, func, insert, or_, select
 
 from actorjobs._model.principal import current_principal
 from actorjobs._model.transaction import Transaction
@@ -18,6 +18,7 @@ from actorjobs._store.context import reads, sanitize_text, writes
 from actorjobs._store.reports import AuditEntry
 from actorjobs._store.schema.columns import Values
 from actorjobs._store.schema.tables import audit_log
+from actorjobs._store.search.terms import spellings
 from actorjobs._store.sql.corruption import sanitize_row
 from actorjobs._store.user_transactions import TransactionalRepository
 
@@ -77,6 +78,7 @@ class AuditStore(TransactionalRepository):
         since: datetime | None = None,
         principal: str | None = None,
         actions: Sequence[str] | None = None,
+        target: str | None = None,
         tenant: str | None = None,
         oldest_first: bool = False,
     ) -> Sequence[AuditEntry]:
@@ -91,6 +93,9 @@ class AuditStore(TransactionalRepository):
             query = query.where(audit_log.c.principal == truncate_name(principal))
         if actions is not None:
             query = query.where(audit_log.c.action.in_([truncate_name(action) for action in actions]))
+        if target is not None:
+            texts = spellings(sanitize_text(target) or "")
+            query = query.where(or_(*(self._context.dialect.mentions(audit_log.c.target, text) for text in texts)))
         if tenant is not None:  # An empty name selects the entries without a tenant.
             query = query.where(func.coalesce(audit_log.c.tenant, "") == truncate_name(tenant))
         order = audit_log.c.id if oldest_first else audit_log.c.id.desc()
