@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import MAXYEAR, MINYEAR, UTC, datetime, timedelta, tzinfo
 from typing import Any, TypeAlias, TypedDict, TypeVar, cast
 
 from actorjobs._jobs.policy import Guard, is_calling_run
 from actorjobs._model.run import ExactJobs, RunFilter, RunState, as_names, expand_jobs, only_name
+from actorjobs._store.search.filters import list_error_classes
 from actorjobs._store.search.terms import parse_search_terms
 from actorjobs._store.store import Store
 from actorjobs._support.validation import Tenant, normalize_name, normalize_tenant
@@ -46,11 +47,14 @@ class Criteria(TypedDict, total=False):
         search: Up to 20 words or quoted phrases, at most 4,000 characters in total.
             Each term must occur, ignoring case, in the job name, the payload, the
             idempotency key, a tag or the last error. A term such as `order_id:1042`
-            also matches a payload field at any depth.
+            also matches a payload field at any depth. In a bulk operation, a field
+            must have the same case, and no space after its colon.
         replayed: `True` for runs that have been replayed, `False` for all other runs.
         has_journal: `True` for durable runs that have recorded a step, sleep, or wait,
             `False` for all other runs.
-        error: The ID of an error group, or a sequence of IDs.
+        error: The ID of an error group, the class name of the last error, or a
+            sequence of these. A class name also matches runs that have recovered,
+            but a bulk operation selects succeeded runs only if `state` names them.
         worker: The ID of the worker that claimed the run.
         idempotency_key: The exact idempotency key.
         payload: Payload values as strings, by dotted path, as in
@@ -164,6 +168,12 @@ def select_jobs(jobs: Iterable[str], criterion: str | tuple[str, ...] | None) ->
     return ExactJobs(job for job in jobs if criterion is None or job in names or job.startswith(prefixes))
 
 
+def exclude_recovered(default_states: Iterable[RunState], errors: Iterable[str] | None) -> list[RunState]:
+    """Narrow the default states of a bulk operation, so that an error class selects no succeeded runs."""
+    is_by_class = bool(list_error_classes(errors))
+    return [state for state in default_states if not (is_by_class and state is RunState.SUCCEEDED)]
+
+
 def has_criteria(where: RunFilter) -> bool:
     """Return whether the filter has at least one non-empty criterion."""
     return any(getattr(where, name) not in (None, "", ("",), {}) for name in _CRITERIA)
@@ -186,19 +196,22 @@ def to_utc(name: str, at: object) -> datetime | None:
         raise InvalidOption(f"{name} is out of range. It must be between the years 1 and 9999 in UTC.") from None
 
 
-def parse_time(option: str, value: str, *, future: bool = False) -> datetime:
+def parse_time(option: str, value: str, *, future: bool = False, zone: tzinfo | None = None) -> datetime:
     """Parse an absolute or relative time.
 
-    The accepted forms are ISO 8601 with a time zone, a date (midnight UTC), `now`,
-    `today`, `yesterday`, and a duration such as `2h`. A duration counts back from now,
-    or forward if `future` is set.
+    The accepted forms are ISO 8601, a date, `now`, `today`, `yesterday`, and a duration
+    such as `2h`. A duration counts back from now, or forward if `future` is set.
+
+    `zone` is the time zone of the page on which the text was typed. Without it, days
+    start at midnight UTC, and a time of day needs its own offset.
 
     Returns:
         A timezone-aware datetime.
 
     Raises:
-        InvalidOption: The text has none of these forms.
+        InvalidOption: The text has none of these forms, or is not one instant in `zone`.
     """
+    value = value.strip()
     number = value[:-1]
     unit = value[-1:]
     if unit in _UNITS and number.isascii() and number.isdigit() and len(number) < 9:
@@ -206,21 +219,44 @@ def parse_time(option: str, value: str, *, future: bool = False) -> datetime:
         return datetime.now(UTC) + (span if future else -span)
     if value == "now":
         return datetime.now(UTC)
-    today = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0)
     if value in ("today", "yesterday"):
-        return today - timedelta(days=value == "yesterday")
+        day = datetime.now(zone or UTC).date() - timedelta(days=value == "yesterday")
+        value = day.isoformat()
     try:
         at = datetime.fromisoformat(value)
-        if len(value) == len("2026-01-31"):
-            at = at.replace(tzinfo=UTC)
     except ValueError:
         at = None
+    if at is not None and len(value) == len("2026-01-31"):
+        # If the clocks skip or repeat midnight, this is still the first instant of the day.
+        at = at.replace(tzinfo=zone or UTC)
+    if at is not None and zone is not None:
+        return _resolve_local_time(option, at, zone)
     if at is None or at.tzinfo is None:
+        time_form = "a time with a time zone (2026-01-31T12:00Z)" if zone is None else "a time (2026-01-31T12:00)"
         raise InvalidOption(
-            f"{option} must be a time with a time zone (2026-01-31T12:00Z), a date (2026-01-31), or a duration "
+            f"{option} must be {time_form}, a date (2026-01-31), or a duration "
             f"(2h means two hours {'from now' if future else 'ago'}), got {value[:64]!r}."
         )
     return at
+
+
+def _resolve_local_time(option: str, at: datetime, zone: tzinfo) -> datetime:
+    """Convert a time to UTC, reading it in `zone` unless it has an offset."""
+    # A page must be able to convert the time back to its zone.
+    if not MINYEAR < at.year < MAXYEAR:
+        raise InvalidOption(f"{option} must be between the years {MINYEAR + 1} and {MAXYEAR - 1}, got {at.year}.")
+    if at.tzinfo is not None:
+        return at.astimezone(UTC)
+    first = at.replace(tzinfo=zone)
+    second = first.replace(fold=1)
+    if first.timestamp() > second.timestamp():
+        raise InvalidOption(f"{at} does not exist in {zone}, because the clocks go forward. Enter another time.")
+    if first.timestamp() < second.timestamp():
+        raise InvalidOption(
+            f"{at} occurs twice in {zone}, because the clocks go back. "
+            f"Enter {first.isoformat()} or {second.isoformat()}."
+        )
+    return first.astimezone(UTC)
 
 
 def parse_rate(text: str | None) -> float | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -119,6 +120,42 @@ def test_absolute_time_is_a_date_or_has_a_time_zone() -> None:
 def test_other_times_are_refused(text: str) -> None:
     with pytest.raises(aj.InvalidOption, match="--since must be a time"):
         parse_time("--since", text)
+
+
+@pytest.mark.parametrize(
+    ("zone", "text", "expected"),
+    [
+        ("Europe/Berlin", "2027-01-07", "2027-01-06T23:00Z"),
+        ("Europe/Berlin", " 2027-07-07 09:30 ", "2027-07-07T07:30Z"),
+        ("Europe/Berlin", "2027-10-31T02:30+01:00", "2027-10-31T01:30Z"),
+        ("America/Havana", "2027-03-14", "2027-03-14T05:00Z"),  # Midnight is skipped.
+        ("America/Havana", "2027-11-07", "2027-11-07T04:00Z"),  # Midnight is repeated.
+    ],
+)
+def test_time_typed_on_a_page_is_in_its_zone(zone: str, text: str, expected: str) -> None:
+    assert parse_time("at", text, zone=ZoneInfo(zone)) == datetime.fromisoformat(expected)
+
+
+@pytest.mark.parametrize(("text", "days"), [("today", 0), ("yesterday", 1)])
+def test_day_starts_at_midnight_in_the_zone_of_the_page(text: str, days: int) -> None:
+    zone = ZoneInfo("Pacific/Kiritimati")
+    before = datetime.now(zone)
+    at = parse_time("since", text, zone=zone).astimezone(zone) + timedelta(days=days)
+    assert at.isoformat() in {f"{day.date()}T00:00:00+14:00" for day in (before, datetime.now(zone))}
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("2027-03-28T02:30", "does not exist in Europe/Berlin"),
+        ("2027-10-31T02:30", r"Enter 2027-10-31T02:30:00\+02:00 or 2027-10-31T02:30:00\+01:00"),
+        ("0001-01-01", "between the years"),
+        ("9999-12-31T23:59Z", "between the years"),
+    ],
+)
+def test_local_time_must_be_one_instant(text: str, message: str) -> None:
+    with pytest.raises(aj.InvalidOption, match=message):
+        parse_time("at", text, zone=ZoneInfo("Europe/Berlin"))
 
 
 def test_rate_is_in_runs_per_second() -> None:

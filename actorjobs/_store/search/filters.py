@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import replace
 from datetime import UTC
@@ -18,18 +19,24 @@ from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.bulk import fetch_ids
 from actorjobs._store.schema.columns import has_short_id, id_ends_with, unindexed
 from actorjobs._store.schema.tables import attempts, runs, steps
-from actorjobs._store.search.terms import Term, escape_json, field_texts, parse_search_terms, spellings
+from actorjobs._store.search.terms import ErrorLine, Term, escape_json, field_texts, parse_search_terms, spellings
 from actorjobs._store.sql.dialect import Dialect
 
 FAILING = (RunState.DEAD_LETTERED, RunState.RETRYING)
+_ERROR_GROUP_ID = re.compile(r"[0-9a-f]{16}")
 
 Selection: TypeAlias = RunFilter | Set[str]
 """The runs of a bulk operation, as a filter or as IDs."""
 
 
+def list_error_classes(errors: Iterable[str] | None) -> list[str]:
+    """Return the values of an `error` criterion that are class names, and not IDs of groups."""
+    return [error for error in errors or () if not _ERROR_GROUP_ID.fullmatch(error)]
+
+
 def with_implied_states(where: RunFilter) -> RunFilter:
     """Restrict a filter on error groups to the failing runs, unless it names other states."""
-    if where.error is not None and where.state is None:
+    if where.error is not None and where.state is None and not list_error_classes(where.error):
         return replace(where, state=FAILING)
     return where
 
@@ -75,7 +82,13 @@ def _match_columns(context: StoreContext, where: RunFilter) -> Iterator[ColumnEl
         if names is not None:
             yield _is_any_of(runs.c[column], as_names(names))
     if where.error is not None:
-        yield runs.c.error_group.in_(where.error)
+        yield or_(_is_any_of(runs.c.error_group, where.error), *_match_error_classes(context.dialect, where.error))
+
+
+def _match_error_classes(dialect: Dialect, errors: Sequence[str]) -> Iterator[ColumnElement[bool]]:
+    # A run leaves its group when it recovers, but its attempts keep their errors.
+    if names := list_error_classes(errors):
+        yield _last_error_matches(_is_any_of(dialect.json_text(attempts.c.error, ["name"]), names))
 
 
 def _match_history(where: RunFilter) -> Iterator[ColumnElement[bool]]:
@@ -146,18 +159,38 @@ def _matches_term(dialect: Dialect, term: Term) -> ColumnElement[bool]:
         # Parsing JSON is slow, so first test the raw text, which includes the
         # traceback.
         error_conditions.append(and_(contains(attempts.c.error, quoted), or_(in_name, in_message)))
-    if term.is_field:
-        conditions += [_in_payload(dialect, dialect.contains, text) for text in field_texts(term)]
+    if term.error_line is not None:
+        error_conditions.append(_matches_error_line(dialect, term.error_line))
+    for field in field_texts(term):
+        if term.is_strict:
+            conditions.append(_in_payload(dialect, dialect.contains, field))
+        else:
+            conditions += [_in_payload(dialect, dialect.mentions, text) for text in spellings(field)]
     if term.run_id is not None:
         if is_short_id(term.run_id):
             conditions.append(has_short_id(runs.c.id, term.run_id))
         else:
             conditions.append(id_ends_with(runs.c.id, term.run_id))
-    last_error = select(or_(*error_conditions)).where(attempts.c.run_id == runs.c.id, attempts.c.error.is_not(None))
+    return or_(*conditions, _last_error_matches(or_(*error_conditions)))
+
+
+def _matches_error_line(dialect: Dialect, line: ErrorLine) -> ColumnElement[bool]:
+    message = dialect.json_text(attempts.c.error, ["message"])
+    return and_(
+        # Only the traceback has the module of the class.
+        or_(*(dialect.mentions(attempts.c.error, text) for text in spellings(line.path))),
+        func.lower(dialect.json_text(attempts.c.error, ["name"])).in_(spellings(line.name)),
+        or_(*(dialect.mentions(message, text) for text in spellings(line.message))),
+    )
+
+
+def _last_error_matches(condition: ColumnElement[bool]) -> ColumnElement[bool]:
+    """Build the condition that a run's last attempt with an error meets a condition."""
+    last_error = select(condition).where(attempts.c.run_id == runs.c.id, attempts.c.error.is_not(None))
     last_error = last_error.order_by(attempts.c.number.desc()).limit(1).correlate(runs)
     # Most runs have never failed, so avoid reading their attempts.
     is_running_or_succeeded = runs.c.state.in_([RunState.RUNNING.value, RunState.SUCCEEDED.value])
     may_have_failed = or_(
         runs.c.reason.is_not(None), runs.c.attempt > 1, and_(runs.c.attempt == 1, not_(is_running_or_succeeded))
     )
-    return or_(*conditions, and_(may_have_failed, last_error.scalar_subquery()))
+    return and_(may_have_failed, last_error.scalar_subquery())

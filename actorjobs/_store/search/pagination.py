@@ -34,7 +34,7 @@ from actorjobs._store.schema.tables import (
     as_indexed,
     runs,
 )
-from actorjobs._store.search.filters import build_condition, with_implied_states
+from actorjobs._store.search.filters import build_condition, list_error_classes, with_implied_states
 from actorjobs._support.sequences import batched
 from actorjobs.errors import InvalidOption, ValueRejected
 
@@ -266,7 +266,9 @@ class Scan:
             return _Path([in_namespace, runs.c.idempotency_key == where.idempotency_key])
         if not LISTED.issuperset(where.state or RunState):
             return _Path()
-        errors = () if where.error is None else (runs.c.error_group.in_(where.error),)
+        errors = (
+            () if where.error is None or list_error_classes(where.error) else (runs.c.error_group.in_(where.error),)
+        )
         return _seek(runs.c.state, states, in_namespace, as_indexed(LISTED_SQL), *errors)
 
     async def _choose_path(self) -> None:
