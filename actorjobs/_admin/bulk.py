@@ -14,13 +14,20 @@ from datetime import timedelta
 from typing import Any, NamedTuple, TypeAlias
 
 from actorjobs._admin.audit import AuditWriter, describe_criteria, suppress_entries
-from actorjobs._admin.filters import MIN_RATE, Criteria, authorize_listing, build_filter, has_criteria
+from actorjobs._admin.filters import (
+    MIN_RATE,
+    Criteria,
+    authorize_listing,
+    build_filter,
+    exclude_recovered,
+    has_criteria,
+)
 from actorjobs._engine.services import Services
 from actorjobs._jobs.policy import Action
 from actorjobs._model.refusals import OUT_OF_ORDER, Refusal, find_refusal
 from actorjobs._model.run import Run, RunFilter, RunState, only_name
 from actorjobs._store.search.filters import Selection
-from actorjobs._store.search.terms import parse_search_terms
+from actorjobs._store.search.terms import StrictSearch, parse_search_terms
 from actorjobs._support.sequences import batched
 from actorjobs._support.validation import check_integer, check_number
 from actorjobs.errors import InvalidOption, PolicyDenied, ValueRejected
@@ -173,9 +180,12 @@ def build_plan(options: BulkOptions, *, possible: Collection[RunState], default:
         raise InvalidOption(
             "This operation would apply to every run. Pass a criterion such as job=, or confirm with everything=True."
         )
+    if where.search is not None:
+        where = replace(where, search=StrictSearch(where.search))
     if where.search is not None and not parse_search_terms(where.search):
         raise InvalidOption("search is empty and would match every run. Provide a search term, or omit search.")
     if where.state is None:
+        default = exclude_recovered(default, where.error)
         where = replace(where, state=tuple(state for state in RunState if state in default))
     invalid = [state for state in where.state or () if state not in possible]
     if invalid:

@@ -49,7 +49,9 @@ class Filter:
         bool | None, typer.Option("--replayed/--not-replayed", help="Only runs that have (or have not) been replayed.")
     ] = None
 
-    error: Annotated[str | None, typer.Option(help="Only runs in this error group. See `errors list`.")] = None
+    error: Annotated[str | None, typer.Option(help="Only runs with this error class or group. See `errors list`.")] = (
+        None
+    )
     worker: Annotated[str | None, typer.Option(help="Only runs performed by this worker, now or earlier.")] = None
     key: Annotated[str | None, typer.Option(help="Only the run with this idempotency key.")] = None
     field: Annotated[

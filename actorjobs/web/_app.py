@@ -279,11 +279,11 @@ class Dashboard:
         if self._sessions is not None and not has_token:
             user = await self._sessions.get_user(request)
             if user:
-                return RequestContext(state=self._state, request=request, user=user, has_session=True)
+                return RequestContext(state=self._state, request=request, user=user, has_session=True, via=via)
         for authorizer in self._authorizers:
             user = await resolve_user(authorizer, request)
             if user is not None:
-                return RequestContext(state=self._state, request=request, user=user)
+                return RequestContext(state=self._state, request=request, user=user, via=via)
         if has_token:
             await self._login_throttle.throttle(request, via)
         return None

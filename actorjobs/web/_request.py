@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from starlette.requests import Request
 
+from actorjobs._model.principal import Via
 from actorjobs.web._auth.permissions import User, get_scope
 from actorjobs.web._data import AppState, Queries
 from actorjobs.web._http import read_form
@@ -17,10 +18,11 @@ from actorjobs.web._search import RunSearch
 class RequestContext:
     """An authenticated request, with helpers that are bound to its user.
 
-    `has_session` is true if the user signed in to the dashboard and can sign out.
+    `has_session` is true if the user signed in to the dashboard and can sign out. `zone`
+    is the time zone of typed times, or `None` for the API, which ignores the browser's.
     """
 
-    def __init__(self, *, state: AppState, request: Request, user: User, has_session: bool = False) -> None:
+    def __init__(self, *, state: AppState, request: Request, user: User, via: Via, has_session: bool = False) -> None:
         self.state = state
         self.runtime = state.runtime
         self.request = request
@@ -29,8 +31,9 @@ class RequestContext:
         self.has_session = has_session
         self.data = Queries(state.runtime, state.cache, self.scope)
         self.redactor = UserRedactor(state, self.data, user)
-        self.search = RunSearch(state, self.data, self.redactor, user)
         self.render = Renderer(state, request, self.data, user, has_session=has_session)
+        self.zone = None if via == "api" else self.render.zone
+        self.search = RunSearch(state, self.data, self.redactor, user, self.zone)
 
     def query(self, name: str, default: str = "") -> str:
         """Return a query parameter."""

@@ -260,7 +260,7 @@ async def test_dashboard_without_the_jobs_says_what_it_could_not_check(every_url
         changed = await users.request("POST", f"/api/v1/runs/{replay['id']}/reschedule", {"at": "1h"})
         [unchecked] = changed.json()["notes"]
         assert "--app" in unchecked
-        assert (await apply(users, "reschedule", id=[replay["id"]], at="2h"))["notes"] == [unchecked]
+        assert (await apply(users, "reschedule", id=[replay["id"]], at="2h"))["notes"][1:] == [unchecked]
         location = (await users.shop.post(f"/runs/{replay['id']}/reschedule", at="3h")).headers["location"]
         assert unchecked in await read(users, f"/runs/{replay['id']}", notes=location.partition("?notes=")[2])
 

@@ -23,7 +23,7 @@ from actorjobs._model.logs import LogLine
 from actorjobs._model.run import HistoryEntry, Run
 from actorjobs._runtime.runtime import get_admin, get_definitions
 from actorjobs._store.records import QueueInfo
-from actorjobs._store.reports import ErrorGroup, LimitUsage, RunCounts, ScheduleInfo
+from actorjobs._store.reports import AuditEntry, ErrorGroup, LimitUsage, RunCounts, ScheduleInfo
 from actorjobs._support.validation import normalize_tenant
 from actorjobs.errors import InvalidOption, RunNotFound
 from actorjobs.web import _actions as actions
@@ -31,6 +31,7 @@ from actorjobs.web._api.openapi import Body, Endpoint, build_document
 from actorjobs.web._auth.permissions import require
 from actorjobs.web._data import describe_missing_run
 from actorjobs.web._http import MAX_BODY_BYTES, parse_int, read_body
+from actorjobs.web._pages.audit import load_audit_entries
 from actorjobs.web._pages.drafts import load_draft, replay_edited
 from actorjobs.web._pages.errors import load_error_groups
 from actorjobs.web._pages.limits import set_limit
@@ -171,6 +172,13 @@ class RunList(BaseModel):
     statuses: dict[str, str] = Field(description="The status of each run by ID, such as `paused` or `blocked`.")
     cursor: str | None = Field(description="The cursor of the next page, or null on the last page.")
     notes: list[str] = Field(description="Hints about unrecognized filters. Empty unless no runs match.")
+
+
+class AuditList(BaseModel):
+    """A page of the audit log."""
+
+    entries: list[AuditEntry]
+    cursor: str | None = Field(description="The cursor of the next page, or null on the last page.")
 
 
 class ExplanationResponse(BaseModel):
@@ -471,6 +479,15 @@ async def list_error_groups(ctx: RequestContext) -> Any:
     return await load_error_groups(ctx)
 
 
+async def list_audit_entries(ctx: RequestContext) -> Any:
+    """List audit entries, newest first.
+
+    This requires the `audit` permission.
+    """
+    entries, cursor = await load_audit_entries(ctx)
+    return {"entries": entries, "cursor": cursor}
+
+
 async def get_openapi(ctx: RequestContext) -> Any:
     """Get this OpenAPI document."""
     return build_document(ctx.render.url(PREFIX), ENDPOINTS)
@@ -484,6 +501,12 @@ _PAGE_QUERY: Final = {
 _TENANTS_QUERY: Final = {
     "limit": ("integer", "The page size, from 1 to 10,000. The default is 50."),
     "offset": ("integer", "The number of tenants to skip."),
+}
+_AUDIT_QUERY: Final = {
+    "principal": ("string", "The name of a user or service."),
+    "action": ("string", "An action, such as `retry`."),
+    "target": ("string", "Text that the target contains, such as a run ID."),
+    "cursor": _PAGE_QUERY["cursor"],
 }
 _LOGS_QUERY = {"attempt": ("integer", "The number of a single attempt. By default, all attempts are included.")}
 ENDPOINTS: Final[Sequence[Endpoint]] = (
@@ -508,6 +531,7 @@ ENDPOINTS: Final[Sequence[Endpoint]] = (
     Endpoint("GET", "/schedules", list_schedules, list[ScheduleInfo]),
     Endpoint("DELETE", "/schedules/{name}", delete_schedule, None),
     Endpoint("GET", "/errors", list_error_groups, list[ErrorGroup]),
+    Endpoint("GET", "/audit", list_audit_entries, AuditList, query=_AUDIT_QUERY),
     Endpoint("GET", "/openapi.json", get_openapi, dict[str, Any]),
 )
 

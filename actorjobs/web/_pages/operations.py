@@ -12,6 +12,7 @@ from actorjobs._admin.filters import parse_rate
 from actorjobs._admin.operators.bulk_operations import ACTIONS
 from actorjobs._model.run import RunState
 from actorjobs._runtime.runtime import get_admin
+from actorjobs._store.search.filters import list_error_classes
 from actorjobs.errors import InvalidOption
 from actorjobs.web import _actions as actions
 from actorjobs.web._actions import BulkAction
@@ -42,8 +43,10 @@ async def confirm_or_start_operation(ctx: RequestContext) -> Response:
         flags=action.flags,
         overrides=actions.allowed_flags(ctx.user, ACTIONS[action.name].bulk_flags),
         q=query,
+        times=() if action.ids else ctx.search.list_times(query),
         ids=action.ids,
         has_state=get_term(query, "state") is not None,
+        spares_recovered=list_error_classes(action.criteria.get("error")) and get_term(query, "state") is None,
         run_count=preview.matched,
         dead_letters=dead_letters,
         notes=preview.notes if action.name == "delete" else (),

@@ -188,7 +188,7 @@ async def test_responses_match_the_openapi_document(shop: Shop) -> None:
             for _ in range(12):
                 url = path.replace("{id}", rng.choice([run.id, "1", "é"])).replace("{name}", "orders")
                 for parameter in operation["parameters"]:
-                    if parameter["name"] == "action":
+                    if (parameter["in"], parameter["name"]) == ("path", "action"):
                         url = url.replace("{action}", rng.choice(parameter["schema"]["enum"]))
                 body = operation.get("requestBody")
                 value = body and generate_value(
