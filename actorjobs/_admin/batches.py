@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Generator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from dataclasses import replace
 from datetime import datetime
 from itertools import groupby
 from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
 from actorjobs._admin.audit import suppress_entries
-from actorjobs._admin.bulk import Plan, build_plan
+from actorjobs._admin.bulk import Plan, Preview, build_plan, describe_newer_runs
 from actorjobs._admin.context import AdminContext
 from actorjobs._admin.filters import authorize_batch, check_string
 from actorjobs._admin.runs import LIST_LIMIT, MAX_PAGE_SIZE, Runs
@@ -425,8 +426,49 @@ class Batches:
             logger.warning("%s", note)
         return await self.get(batch_id)
 
-    async def _cancel(self, batch_id: str, *, reason: str | None = None, source_id: str | None = None) -> Sequence[str]:
-        """Cancel a batch like `cancel`, and return the warnings. `source_id` is the outer batch being canceled."""
+    async def _preview_cancel(self, batch_id: str) -> Preview:
+        """List the runs and the nested batches that `_cancel` would cancel."""
+        info = await self.get(batch_id)
+        await self._guard.require("cancel", "batch", tenant=info.tenant)
+        ids: list[str] = []
+        matched = 0
+        with self._guard.including_parts(info.tenant):
+            for child_id in await self._store.batches.list_unfinished_children(batch_id):
+                nested = await self._preview_cancel(child_id)
+                ids += [child_id, *nested.ids]
+                matched += nested.matched
+            for plan in self._plan_cancellations(batch_id):
+                run_ids = await self._runs._bulk.list_ids("cancel", plan)
+                ids += run_ids
+                matched += len(run_ids)
+        return Preview(ids, matched)
+
+    def _plan_cancellations(self, batch_id: str) -> Sequence[Plan]:
+        """Plan the cancellation of a batch's members, and of its `then` callbacks."""
+        scope = self._guard.default_scope
+        tenants = None if scope is None else (scope, "")  # The caller's queries omit the runs without a tenant.
+        return [
+            build_plan({"batch": group_id, "tenant": tenants}, possible=CANCELABLE, default=CANCELABLE)
+            for group_id in (batch_id, callback_batch_id("then", batch_id))
+        ]
+
+    async def _cancel(
+        self,
+        batch_id: str,
+        *,
+        reason: str | None = None,
+        source_id: str | None = None,
+        previewed: Collection[str] | None = None,
+    ) -> Sequence[str]:
+        """Cancel a batch like `cancel`.
+
+        `source_id` is the outer batch being canceled. `previewed` limits the cancellation
+        to the IDs from `_preview_cancel`.
+
+        Returns:
+            The warnings.
+        """
+        is_outermost = source_id is None
         source_id = source_id or batch_id
         info = await self.get(batch_id)
         await self._guard.require("cancel", "batch", tenant=info.tenant)
@@ -439,15 +481,21 @@ class Batches:
         cancellations = self._runs._cancellations
         notes: list[str] = []
         with suppress_entries(), self._guard.including_parts(info.tenant):
-            scope = self._guard.default_scope
-            tenants = None if scope is None else (scope, "")  # The caller's queries omit the runs without a tenant.
             for run_id in await self._store.dependencies.list_dependents(batch_id):
                 await cancellations.cancel_dependent(run_id, batch_id, dependent_reason)
             for child_id in await self._store.batches.list_unfinished_children(batch_id):
-                notes += await self._cancel(child_id, reason=reason, source_id=source_id)
-            for group_id in (batch_id, callback_batch_id("then", batch_id)):
-                plan = build_plan({"batch": group_id, "tenant": tenants}, possible=CANCELABLE, default=CANCELABLE)
-                notes += (await cancellations.cancel_planned(plan, reason, batch_id=source_id)).notes
+                if previewed is None or child_id in previewed:
+                    notes += await self._cancel(child_id, reason=reason, source_id=source_id, previewed=previewed)
+            for plan in self._plan_cancellations(batch_id):
+                run_ids = None
+                if previewed is not None:
+                    matching = await self._runs._bulk.list_ids("cancel", plan)
+                    run_ids = [run_id for run_id in matching if run_id in previewed]
+                result = await cancellations.cancel_planned(replace(plan, run_ids=run_ids), reason, batch_id=source_id)
+                notes += result.notes
+        if previewed is not None and is_outermost:
+            newer_ids = [item for item in (await self._preview_cancel(batch_id)).ids if item not in previewed]
+            notes += describe_newer_runs(len(await self._store.runs.states(newer_ids)))  # This omits the batches.
         return notes
 
     async def retry(self, batch_id: str, *, reason: str | None = None) -> BatchInfo:
@@ -474,29 +522,57 @@ class Batches:
             logger.warning("%s", note)
         return await self.get(batch_id)
 
-    async def _retry(self, batch_id: str, *, reason: str | None = None) -> Sequence[str]:
-        """Retry a batch like `retry`, and return the warnings."""
+    async def _preview_retry(self, batch_id: str) -> Preview:
+        """List the runs that `_retry` would retry, and the batches whose cancellation it would undo."""
+        info = await self.get(batch_id)
+        await self._guard.require("retry", "batch", tenant=info.tenant)
+        retry = await self._store.batches.plan_retry(batch_id)
+        canceled_ids = await self._store.batches.list_canceled(retry.resumed_ids)
+        run_ids = await self._store.batches.list_failed_runs(retry.resumed_ids[::-1], retry.source_ids)
+        notes = ("This undoes the cancellation of the batch, and its canceled runs are performed.",)
+        return Preview([*run_ids, *canceled_ids], len(run_ids), notes if canceled_ids else ())
+
+    async def _retry(
+        self, batch_id: str, *, reason: str | None = None, previewed: Collection[str] | None = None
+    ) -> Sequence[str]:
+        """Retry a batch like `retry`, or only the IDs from `_preview_retry`, and return the warnings."""
         info = await self.get(batch_id)
         await self._guard.require("retry", "batch", tenant=info.tenant)
         reason = check_string(reason, "reason")
+        retry = await self._store.batches.plan_retry(batch_id)
+        if previewed is not None:
+            await self._check_not_canceled_since(retry, previewed)
         await self._audit.record_start("retry", f"batch {batch_id}", reason=reason, tenant=info.tenant)
         async with AsyncExitStack() as holds:
             holds.enter_context(self._guard.including_parts(info.tenant))
-            retry = await self._store.batches.plan_retry(batch_id)
             for nested_id in retry.resumed_ids[1:]:
                 await self._guard.require("retry", "batch", tenant=(await self.get(nested_id)).tenant)
             for resumed_id in retry.resumed_ids:
                 await holds.enter_async_context(self._runs._hold_batch(resumed_id))
                 await self._store.dependencies.resume(resumed_id)
-            run_ids = await self._store.batches.list_failed_runs(retry.resumed_ids[::-1], retry.source_ids)
+            failed_ids = await self._store.batches.list_failed_runs(retry.resumed_ids[::-1], retry.source_ids)
+            run_ids = [run_id for run_id in failed_ids if previewed is None or run_id in previewed]
             plan = Plan(
-                where=RunFilter(state=tuple(REOPENABLE)), run_ids=run_ids, command=f"runs retry --batch {batch_id}"
+                where=RunFilter(state=tuple(REOPENABLE)),
+                run_ids=run_ids,
+                has_filter=False,
+                command=f"runs retry --batch {batch_id}",
             )
             with suppress_entries():
                 result = await self._runs._retry_planned(plan, reason, batch_ids=retry.source_ids)
             left = await self._store.batches.list_left_canceled(retry.resumed_ids, retry.source_ids)
             roots = await self._store.batches.find_root_causes(left.keys())
-        return [*result.notes, *_describe_left_canceled(retry, left, roots)]
+        newer = describe_newer_runs(len(failed_ids) - len(run_ids))
+        return [*result.notes, *newer, *_describe_left_canceled(retry, left, roots)]
+
+    async def _check_not_canceled_since(self, retry: BatchRetry, previewed: Collection[str]) -> None:
+        """Raise `RunStateConflict` if the retry would undo a cancellation that its preview did not show."""
+        for batch_id in await self._store.batches.list_canceled(retry.resumed_ids):
+            if batch_id not in previewed:
+                raise RunStateConflict(
+                    f"Batch {batch_id} was canceled after this retry was previewed, so nothing was changed. "
+                    "To undo the cancellation, open the batch and retry it again."
+                )
 
 
 def _describe_left_canceled(retry: BatchRetry, left: Mapping[str, str | None], roots: RootCauses) -> list[str]:

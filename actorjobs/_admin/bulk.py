@@ -17,11 +17,13 @@ from actorjobs._admin.audit import AuditWriter, describe_criteria, suppress_entr
 from actorjobs._admin.filters import MIN_RATE, Criteria, authorize_listing, build_filter, has_criteria
 from actorjobs._engine.services import Services
 from actorjobs._jobs.policy import Action
+from actorjobs._model.lifecycle import CANCELABLE, REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.refusals import OUT_OF_ORDER, Refusal, find_refusal
 from actorjobs._model.run import Run, RunFilter, RunState, only_name
 from actorjobs._store.search.filters import Selection
 from actorjobs._store.search.terms import parse_search_terms
 from actorjobs._support.sequences import batched
+from actorjobs._support.text import plural
 from actorjobs._support.validation import check_integer, check_number
 from actorjobs.errors import InvalidOption, PolicyDenied, ValueRejected
 
@@ -86,6 +88,28 @@ class BulkResult:
     notes: tuple[str, ...] = ()
 
 
+class Preview(NamedTuple):
+    """What an operator is asked to confirm.
+
+    Attributes:
+        ids: The IDs of the runs, in order, and of any batches that the action changes.
+        matched: The number of runs, as in `BulkResult`.
+        notes: Warnings for the operator.
+    """
+
+    ids: Sequence[str]
+    matched: int
+    notes: tuple[str, ...] = ()
+
+
+def describe_newer_runs(count: int) -> tuple[str, ...]:
+    """Return the note for the runs that match a confirmed action, but that its preview did not count."""
+    if not count:
+        return ()
+    runs = plural(count, "newer matching run", "{:,}".format)
+    return (f"Left {runs} unchanged, which the preview did not count. To include newer runs, repeat the action.",)
+
+
 class RunChange(NamedTuple):
     """The result of an action on one run.
 
@@ -137,7 +161,11 @@ class Plan:
     apply_in_order: BulkAction | None = None
     """The action for runs with an `Ordered` key, which then go first, sorted by position."""
     run_ids: Sequence[str] | None = None
-    """The only runs to process, in this order. Of `where`, only the states then apply."""
+    """The only runs to process, in this order. Of `where`, only `eligibility` then applies."""
+    has_filter: bool = True
+    """Whether the caller has selected the runs with `where`, even if a preview has since listed them."""
+    on_counted: Callable[[Sequence[str]], object] | None = None
+    """A function that a dry run calls with each group of IDs, in the order that `run_ids` needs."""
     target: str | None = None
     """The description of the runs in the audit log. Defaults to the criteria."""
     command: str | None = None
@@ -151,6 +179,11 @@ class Plan:
     def selection(self) -> Selection:
         """The IDs of the selected runs if the caller listed them, or else the filter."""
         return self.where if self.run_ids is None else set(self.run_ids)
+
+    @property
+    def eligibility(self) -> RunFilter:
+        """The criteria that a listed run must still meet, because they decide whether the action is safe."""
+        return RunFilter(state=self.where.state, replayed=self.where.replayed, has_journal=self.where.has_journal)
 
 
 def build_plan(options: BulkOptions, *, possible: Collection[RunState], default: Collection[RunState]) -> Plan:
@@ -167,7 +200,7 @@ def build_plan(options: BulkOptions, *, possible: Collection[RunState], default:
             no criterion and `everything` is not `True`.
     """
     settings: dict[str, Any] = {name: options[name] for name in _OPTION_NAMES if name in options}  # type: ignore[literal-required]
-    _check_options(settings)
+    check_options(settings)
     where = build_filter({name: value for name, value in options.items() if name not in _OPTION_NAMES})
     if not settings.pop("everything", False) and not has_criteria(where):
         raise InvalidOption(
@@ -192,10 +225,27 @@ def exclude_replayed(plan: Plan) -> Plan:
     return replace(plan, where=replace(plan.where, replayed=bool(plan.where.replayed)))
 
 
+def plan_action(action: str, options: BulkOptions, *, again: bool = False) -> Plan:
+    """Build the plan of a `Runs.*_many` method, with the action's default states."""
+    match action:
+        case "cancel":
+            return exclude_replayed(build_plan(options, possible=CANCELABLE, default=CANCELABLE))
+        case "retry":
+            return exclude_replayed(build_plan(options, possible=REOPENABLE, default={RunState.DEAD_LETTERED}))
+        case "replay":
+            default = RunState.SUCCEEDED if again else RunState.DEAD_LETTERED
+            return build_plan(options, possible=TERMINAL, default={default})
+        case "reschedule":
+            return build_plan(options, possible=WAITING, default={RunState.RETRYING})
+        case _:
+            return build_plan(options, possible=WAITING | TERMINAL, default=TERMINAL)
+
+
 _OPTION_NAMES = tuple(BulkOptions.__annotations__.keys() - Criteria.__annotations__.keys())
 
 
-def _check_options(settings: Mapping[str, Any]) -> None:
+def check_options(settings: Mapping[str, Any]) -> None:
+    """Raise `InvalidOption` if an option of `BulkOptions`, other than a criterion, is invalid."""
     for name in ("everything", "dry_run"):
         if not isinstance(settings.get(name, False), bool):
             raise InvalidOption(f"{name} must be True or False, got {type(settings[name]).__name__}.")
@@ -252,6 +302,7 @@ class _Tally:
 
     action: Action
     apply: BulkAction
+    reason: str | None = None
     matched: int = 0
     done: int = 0
     skipped: int = 0
@@ -274,6 +325,11 @@ class _Tally:
             self.done += 1
         else:
             self.skipped += 1
+
+    def skip(self, run_ids: Collection[str]) -> None:
+        """Count listed runs that are no longer eligible."""
+        self.matched += len(run_ids)
+        self.skipped += len(run_ids)
 
     def _count_error(self, run_id: str, error: Exception) -> None:
         self.refused_count += 1
@@ -312,7 +368,7 @@ class Bulk:
 
         Two audit entries are written. The first precedes any change, because the
         process may die. The second records the number of changed runs. `override` is
-        appended to their target.
+        appended to their target. Each group also gets a detail entry that names its runs.
 
         Returns:
             The result of the operation.
@@ -322,7 +378,7 @@ class Bulk:
         """
         where = await authorize_listing(self._guard, plan.where)
         plan = replace(plan, where=where)
-        tally = _Tally(action, apply)
+        tally = _Tally(action, apply, reason)
         if plan.dry_run:
             return await self._run(plan, tally)
         await self._merge_deferred()  # Otherwise, the filter would match payloads that have been replaced.
@@ -342,11 +398,14 @@ class Bulk:
 
     async def count(self, action: Action, plan: Plan) -> int:
         """Return the number of runs that a dry run of the plan matches."""
+        plan = replace(plan, dry_run=True, on_progress=None, on_counted=None)
+        return (await self.run(action, plan, _change_nothing)).matched
 
-        async def apply(_: Sequence[str]) -> Mapping[str, ItemResult]:
-            return {}
-
-        return (await self.run(action, replace(plan, dry_run=True, on_progress=None), apply)).matched
+    async def list_ids(self, action: Action, plan: Plan) -> Sequence[str]:
+        """Return the IDs of the runs that a dry run of the plan matches."""
+        run_ids: list[str] = []
+        await self.run(action, replace(plan, dry_run=True, on_counted=run_ids.extend), _change_nothing)
+        return run_ids
 
     def with_runs(self, plan: Plan, function: Callable[[Sequence[Run]], Awaitable[Sequence[ItemResult]]]) -> BulkAction:
         """Adapt an action that needs the runs themselves. Fetching them costs as much as most changes."""
@@ -368,7 +427,8 @@ class Bulk:
         now = await self._store.now()
         until = min(where.until or now + _MICROSECOND, now + _MICROSECOND)
         bounded = replace(plan, where=replace(where, until=until))
-        if plan.dry_run and not self._guard.is_enabled and not await self._may_include_runs(bounded):
+        needs_only_count = plan.dry_run and plan.on_counted is None and not self._guard.is_enabled
+        if needs_only_count and not await self._may_include_runs(bounded):
             return BulkResult(matched=await self._count(bounded))
         return await self._process_all(bounded, last_id, tally)
 
@@ -382,13 +442,14 @@ class Bulk:
         if plan.run_ids is None:
             count = sum((await self._store.runs.count_by_state(plan.where)).values())
         else:
-            states = await self._store.runs.states(plan.run_ids)
-            count = sum(state in (plan.where.state or ()) for state in states.values())
+            count = len(await self._store.runs.filter_ids(plan.eligibility, plan.run_ids))
         return count if plan.limit is None else min(count, plan.limit)
 
     async def _process_all(self, plan: Plan, last_id: str, tally: _Tally) -> BulkResult:
         started = self._clock.monotonic()
-        total = 0 if plan.on_progress is None else await self._count(plan)
+        total = len(plan.run_ids or ())
+        if plan.on_progress is not None and plan.run_ids is None:
+            total = await self._count(plan)
         group_started = started
 
         async def process(run_ids: Sequence[str], function: BulkAction) -> None:
@@ -411,7 +472,10 @@ class Bulk:
             group_started = self._clock.monotonic()
             ids = ordered[position : position + _group_size(plan, tally.processed)]
             position += len(ids)
-            await process(list(await self._fetch(plan, ids)), plan.apply_in_order or tally.apply)
+            eligible = await self._store.runs.filter_ids(plan.eligibility, ids)
+            if plan.run_ids is not None and not plan.dry_run:
+                tally.skip(set(ids) - set(eligible) - tally.out_of_turn)
+            await process(eligible, await self._choose_action(plan, tally, eligible))
             tally.out_of_turn.update(ids)
             if _is_full(plan, tally):
                 break
@@ -429,6 +493,12 @@ class Bulk:
             await self._throttle(plan, tally.matched, started, group_started)
         await self._revisit(plan, tally)
         return tally.result(plan)
+
+    async def _choose_action(self, plan: Plan, tally: _Tally, run_ids: Sequence[str]) -> BulkAction:
+        """Return `apply_in_order` only if the group needs it, because it can be much slower."""
+        if plan.apply_in_order is None or plan.dry_run or not await self._store.runs.has_ordered(run_ids):
+            return tally.apply
+        return plan.apply_in_order
 
     async def _split(self, plan: Plan, tally: _Tally, run_ids: Sequence[str]) -> Sequence[Sequence[str]]:
         """Split a group that the included runs would make too large."""
@@ -484,12 +554,10 @@ class Bulk:
     async def _process_group(self, plan: Plan, apply: BulkAction, group: Sequence[str], tally: _Tally) -> None:
         allowed = await self._select_allowed(plan, tally, group)
         tally.skipped += len(group) - len(allowed)
-        if not allowed:
-            return
         if plan.dry_run:
-            included: Collection[str] = () if plan.list_included is None else await plan.list_included(allowed)
-            tally.matched += len(set(included) - tally.out_of_turn)
-            tally.out_of_turn.update(included)
+            await self._count_group(plan, group, allowed, tally)
+            return
+        if not allowed:
             return
         results = dict.fromkeys(allowed, False) | dict(await apply(allowed))
         for run_id, result in results.items():
@@ -498,6 +566,20 @@ class Bulk:
                 tally.to_revisit.append(run_id)
         tally.matched += len(results) - len(allowed)
         tally.out_of_turn.update(results.keys() - set(allowed))
+        if changed := [run_id for run_id, result in results.items() if result is True]:
+            await self._audit.record_details(
+                tally.action, changed, reason=tally.reason, tenant=only_name(plan.where.tenant)
+            )
+
+    async def _count_group(self, plan: Plan, group: Sequence[str], allowed: Sequence[str], tally: _Tally) -> None:
+        """Count the runs that a group of a dry run includes, and report its IDs."""
+        included = list(await plan.list_included(allowed)) if plan.list_included and allowed else []
+        tally.matched += len(set(included) - tally.out_of_turn)
+        tally.out_of_turn.update(included)
+        if plan.on_counted is not None:
+            # An included run that is not selected must change only together with the run that includes it.
+            selected = await self._store.runs.filter_ids(plan.selection, included) if included else ()
+            plan.on_counted([*group, *selected])
 
     async def _select_allowed(self, plan: Plan, tally: _Tally, run_ids: Sequence[str]) -> Sequence[str]:
         if not self._guard.is_enabled:
@@ -526,6 +608,10 @@ class Bulk:
 
 
 _MICROSECOND = timedelta(microseconds=1)
+
+
+async def _change_nothing(_: Sequence[str]) -> Mapping[str, ItemResult]:
+    return {}
 
 
 def _pack(weights: Mapping[str, int], size: int) -> Sequence[Sequence[str]]:

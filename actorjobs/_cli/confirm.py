@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from typing import Any
 
 import typer
 
 from actorjobs._admin.audit import describe_override
 from actorjobs._admin.bulk import BulkResult, OnProgress, RunChange
+from actorjobs._admin.operators.bulk_commands import BulkCommand
 from actorjobs._admin.operators.bulk_operations import ACTIONS
 from actorjobs._admin.replays import Replay
 from actorjobs._cli.output import print_error, print_json, print_line, print_result, progress_bar
@@ -22,11 +22,21 @@ from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._support.text import plural
 
 
-async def change(runtime: Runtime, action: str, selection: Selection, as_json: bool, **options: Any) -> None:
-    """Apply an action to the selected runs, and exit with status 1 if any fail."""
+async def change(
+    runtime: Runtime,
+    action: str,
+    selection: Selection,
+    as_json: bool,
+    *,
+    has_journal: bool | None = None,
+    **options: Any,
+) -> None:
+    """Apply an action to the selected runs, and exit with status 1 if any fail. `has_journal` narrows a filter."""
     if selection.run_id is None:
         selection = await selection.resolve_parent(runtime)
-        result = await _change_many(runtime, action, selection, as_json, options)
+        criteria = selection.bulk_options() | {"has_journal": has_journal}
+        command = BulkCommand.for_filter(runtime.runs, action, criteria, options)
+        result = await _change_many(command, selection, as_json)
         report_result(action, result, dry_run=selection.dry_run, as_json=as_json)
         return
     run_id = await runtime.runs.find(selection.run_id)
@@ -45,26 +55,36 @@ async def change(runtime: Runtime, action: str, selection: Selection, as_json: b
     print_notes([*summary, *notes])
 
 
-async def _change_many(
-    runtime: Runtime, action: str, selection: Selection, as_json: bool, options: dict[str, Any]
-) -> BulkResult:
-    change_many = partial(ACTIONS[action].apply_to_many, runtime.runs, **selection.bulk_options() | options)
-    if selection.dry_run or not selection.yes:
-        preview = await change_many(dry_run=True)
-        if action == "retry" and (await change_many(has_journal=True, limit=1, dry_run=True)).matched:
-            print_error("The count includes any dead-lettered children that made these runs fail.")
-        if action in ("retry", "replay") and preview.matched:
-            print_error(f"Some of the matching runs may be skipped or refused, which only the {action} can determine.")
-        if selection.dry_run or not preview.matched:
-            return preview
-        print_notes(preview.notes)
-        if _allows_compensation(action, options) and (await change_many(has_journal=True, dry_run=True)).matched:
-            print_error("Durable runs that have started may compensate before they are canceled.")
-        override = describe_override(again=options.get("again", False), force=options.get("force", False))
-        if not confirm(f"{action.capitalize()} {plural(preview.matched, 'run')}{override}?"):
-            return BulkResult(matched=preview.matched)
+async def _change_many(command: BulkCommand, selection: Selection, as_json: bool) -> BulkResult:
+    action = command.action
+    options = command.options
+    if selection.dry_run:
+        result = await command.apply(dry_run=True)
+        await _explain_count(command, result.matched)
+        return result
+    if selection.yes:
+        with show_progress(action, as_json) as on_progress:
+            return await command.apply(on_progress=on_progress)
+    preview = await command.preview()
+    await _explain_count(command, preview.matched)
+    if not preview.matched:
+        return BulkResult(matched=0)
+    print_notes(preview.notes)
+    if _allows_compensation(action, options) and await command.has_durable_runs():
+        print_error("Durable runs that have started may compensate before they are canceled.")
+    override = describe_override(again=options.get("again", False), force=options.get("force", False))
+    if not confirm(f"{action.capitalize()} {plural(preview.matched, 'run')}{override}?"):
+        return BulkResult(matched=preview.matched)
     with show_progress(action, as_json) as on_progress:
-        return await change_many(on_progress=on_progress)
+        return await command.confirm(preview.ids, on_progress)
+
+
+async def _explain_count(command: BulkCommand, matched: int) -> None:
+    action = command.action
+    if action == "retry" and await command.has_durable_runs():
+        print_error("The count includes any dead-lettered children that made these runs fail.")
+    if action in ("retry", "replay") and matched:
+        print_error(f"Some of the matching runs may be skipped or refused, which only the {action} can determine.")
 
 
 def print_notes(notes: Sequence[str]) -> None:
@@ -94,7 +114,7 @@ def show_progress(action: str, as_json: bool) -> Generator[OnProgress | None]:
         yield None if bar.disable else show
 
 
-def _allows_compensation(action: str, options: dict[str, Any]) -> bool:
+def _allows_compensation(action: str, options: Mapping[str, Any]) -> bool:
     return action == "cancel" and not options.get("force")
 
 

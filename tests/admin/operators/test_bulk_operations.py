@@ -71,19 +71,3 @@ async def test_stop_cancels_the_work_and_is_audited(runtime: aj.Runtime) -> None
         await operations.stop(await read_operation(runtime, operation_id))
     assert (await wait_for_end(runtime, operation_id)).error == "stopped by ann after 2 of 5 runs"
     assert [(entry.action, entry.target) for entry in await runtime.audit.list()] == [("stop", "retry of job a")]
-
-
-async def test_selected_runs_in_other_states_are_skipped(runtime: aj.Runtime) -> None:
-    with aj.tenant("acme"):
-        queued = await send.dispatch()
-        scheduled = await send.options(delay=3600).dispatch()
-        unselected = await send.dispatch()
-    apply = get_admin(runtime).operations.apply_to_selected
-    selected = [queued.id, scheduled.id, queued.id]
-    state = [aj.RunState.QUEUED]
-    assert await apply("cancel", selected, state=state, dry_run=True, reason=None) == BulkResult(matched=1)
-    assert await apply("cancel", selected, state=state, reason=None) == BulkResult(matched=2, done=1, skipped=1)
-    states = [(await handle.run()).state for handle in (queued, scheduled, unselected)]
-    assert states == ["canceled", "scheduled", "queued"]
-    entries = await runtime.audit.list(action="cancel")
-    assert [(entry.target, entry.tenant) for entry in entries] == [(f"run {queued.id}, run {scheduled.id}", "acme")]
