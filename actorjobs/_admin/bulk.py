@@ -89,7 +89,7 @@ class BulkResult:
 
 
 class Preview(NamedTuple):
-    """What an operator is asked to confirm.
+    """The runs that an operator is asked to confirm an action on.
 
     Attributes:
         ids: The IDs of the runs, in order, and of any batches that the action changes.

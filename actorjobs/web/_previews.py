@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 
 from starlette.responses import Response
 
-from actorjobs._runtime.internals import get_store
+from actorjobs._runtime.runtime import get_admin
 from actorjobs.web._http import form_value
 from actorjobs.web._request import RequestContext
 
@@ -16,14 +16,14 @@ from actorjobs.web._request import RequestContext
 async def save_preview(ctx: RequestContext, path: str, ids: Sequence[str]) -> str:
     """Store the IDs that the confirmation page at `path` counts, and return the value of its `preview` field."""
     token = secrets.token_urlsafe()
-    await get_store(ctx.runtime).previews.add(_derive_id(ctx, path, token), ids)
+    await get_admin(ctx.runtime).operations.save_preview(_derive_id(ctx, path, token), ids)
     return token
 
 
 async def load_preview(ctx: RequestContext, path: str, form: Mapping[str, Sequence[str]]) -> Sequence[str] | None:
     """Return the IDs that a form confirms, or `None` unless this user has recently previewed them at `path`."""
     token = form_value(form, "preview") or ""
-    return await get_store(ctx.runtime).previews.find(_derive_id(ctx, path, token))
+    return await get_admin(ctx.runtime).operations.find_preview(_derive_id(ctx, path, token))
 
 
 async def refuse_confirmation(ctx: RequestContext, path: str) -> Response:

@@ -84,7 +84,7 @@ class BulkCommand:
             run_ids.update(dict.fromkeys(group))
             if max_runs is not None and len(run_ids) > max_runs:
                 raise InvalidOption(
-                    f"More than {max_runs:,} runs match, which is too many to confirm at once. Narrow the search, "
+                    f"More than {max_runs:,} runs match, which is too many for one confirmation. Narrow the search, "
                     f"for example with until:, or use `actorjobs runs {self.action}`."
                 )
 
