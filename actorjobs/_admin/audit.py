@@ -18,7 +18,7 @@ from actorjobs._jobs.options.spec import check_text
 from actorjobs._model.principal import current_principal, principal_name
 from actorjobs._model.run import Run, RunFilter
 from actorjobs._model.transaction import Transaction, resolve_transaction
-from actorjobs._store.admin.audit import PURGE_BATCH_SIZE, new_audit_entry
+from actorjobs._store.admin.audit import DETAIL_ACTIONS, PURGE_BATCH_SIZE, new_audit_entry
 from actorjobs._store.reports import AuditEntry
 from actorjobs._support.text import plural
 from actorjobs._support.validation import Tenant, check_integer, normalize_tenant
@@ -110,7 +110,7 @@ class Audit:
         await self._guard.require("read", "audit_log")
         scope = self._guard.default_scope
         while page := await self._entries.list(
-            MAX_PAGE_SIZE, cursor=cursor, since=since, tenant=scope, oldest_first=True
+            MAX_PAGE_SIZE, cursor=cursor, since=since, tenant=scope, oldest_first=True, details=True
         ):
             for entry in page:
                 yield entry
@@ -261,6 +261,20 @@ class AuditWriter:
         """
         if not _is_routine(action):
             await self.record_done(action, f"run {run.id} of {run.job}{suffix}", runs=1, tenant=run.tenant, **details)
+
+    async def record_details(self, action: str, run_ids: Sequence[str], **details: Any) -> None:
+        """Record which runs one group of a bulk operation has changed, even if other entries are suppressed.
+
+        Args:
+            action: The action of the operation, such as `"retry"`.
+            run_ids: The IDs of the changed runs.
+            **details: The `reason` and `tenant` of the entry.
+        """
+        token = _is_suppressed.set(False)
+        try:
+            await self.record_done(DETAIL_ACTIONS[action], f"runs {', '.join(run_ids)}", runs=len(run_ids), **details)
+        finally:
+            _is_suppressed.reset(token)
 
     async def record_message(self, recipient: str, name: str, tx: Transaction | None) -> None:
         """Record a message to a run, if a principal was set with `acting_as`.

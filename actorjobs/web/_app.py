@@ -54,6 +54,7 @@ from actorjobs.web._http import TooLarge, form_value, http_status, read_form, sa
 from actorjobs.web._live_updates import ChangeFeed
 from actorjobs.web._pages import (
     audit,
+    batch_actions,
     batches,
     errors,
     jobs,
@@ -121,7 +122,7 @@ PAGES: Final[Mapping[str, tuple[Handler, Sequence[str]]]] = {
     "/schedules/{name}/{action}": (schedules.update_schedule, ["POST"]),
     "/batches": (batches.list_batches, ["GET"]),
     "/batches/{id}": (batches.show_batch, ["GET"]),
-    "/batches/{id}/{action}": (batches.update_batch, ["POST"]),
+    "/batches/{id}/{action}": (batch_actions.confirm_or_update_batch, ["GET", "POST"]),
     "/audit": (audit.list_audit_entries, ["GET"]),
 }
 

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 from datetime import date
@@ -98,6 +99,15 @@ class Shop:
         response = await self.browser.post(f"/ops/jobs{path}", data=form)
         assert response.status_code == status, response.text
         return response
+
+    async def preview(self, path: str, **form: Any) -> dict[str, Any]:
+        """Open a confirmation page, and return the form that confirms it."""
+        [token] = re.findall(r'name="preview" value="([^"]+)"', await self.text(path, **form))
+        return form | {"preview": token}
+
+    async def confirm(self, path: str, **form: Any) -> httpx.Response:
+        """Open a confirmation page, and submit its form."""
+        return await self.post(path, **await self.preview(path, **form))
 
     def as_user(self, name: str) -> None:
         """Make all further requests as this user of `TOKENS`."""

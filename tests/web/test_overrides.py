@@ -118,7 +118,7 @@ async def test_only_a_forced_deletion_continues_a_batch(users: Users, force: boo
         assert (refusal.status_code, f"batches cancel {batch.id}" in refusal.text) == (409, True)
     assert "can keep 1 batch from ever succeeding" in await read(users, "/runs/bulk", action="delete", id=member.id)
     if not force:
-        await users.shop.post(f"/batches/{batch.id}/cancel")
+        await users.shop.confirm(f"/batches/{batch.id}/cancel")
     await users.shop.post(f"/runs/{member.id}/delete", force=force)
 
     async def has_finished() -> bool:
@@ -132,9 +132,10 @@ async def test_batch_with_only_dead_letters_can_be_canceled(users: Users) -> Non
     async with users.shop.runtime.batch("news") as batch:
         member = await batch.dispatch(send, "bob")
     await finish(users, member.id)
-    page = await read(users, f"/batches/{batch.id}")
+    assert f"/batches/{batch.id}/cancel" in await users.shop.text(f"/batches/{batch.id}")
+    page = await read(users, f"/batches/{batch.id}/cancel")
     assert f"This includes 1 dead letter. To spare the dead letters, select from batch:{batch.id} state:" in page
-    await users.shop.post(f"/batches/{batch.id}/cancel")
+    await users.shop.confirm(f"/batches/{batch.id}/cancel")
     assert (await member.run()).state == "canceled"
 
 

@@ -46,7 +46,7 @@ async def read_buttons(users: Users, run_id: str) -> list[str]:
 
 async def apply(users: Users, action: str, **form: Any) -> dict[str, Any]:
     """Run a bulk operation, and return its result."""
-    response = await users.shop.post("/runs/bulk", action=action, **form)
+    response = await users.shop.confirm("/runs/bulk", action=action, **form)
     operation_id = response.headers["location"].rpartition("/")[2]
     async for _ in polling():
         operation: dict[str, Any] = (await users.request("GET", f"/api/v1/operations/{operation_id}")).json()

@@ -9,6 +9,7 @@ from typing import Any
 from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.bulk import BulkResult, OnProgress
 from actorjobs._admin.limits import Limits
+from actorjobs._admin.operators.bulk_commands import BulkCommand
 from actorjobs._admin.operators.tenant_list import CountRuns, TenantPage, list_tenants
 from actorjobs._admin.runs import Runs, describe_lost_batches
 from actorjobs._admin.schedules import Schedules
@@ -17,6 +18,7 @@ from actorjobs._jobs.options.limits import Rule
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import RunFilter
 from actorjobs._support.text import plural
+from actorjobs.errors import RunStateConflict
 
 _DELETABLE = sorted(WAITING | TERMINAL)
 
@@ -26,14 +28,14 @@ class TenantData:
     """The records that a purge deletes.
 
     Attributes:
-        runs: The number of runs that are not running.
+        run_ids: The IDs of the runs that are not running.
         schedules: The names of the schedules.
         batches: The number of batches.
         shared_runs: The number of unsuccessful runs in batches of other tenants.
         messages: The number of messages for keys that no run has yet.
     """
 
-    runs: int
+    run_ids: Sequence[str]
     schedules: Sequence[str]
     batches: int
     shared_runs: int
@@ -42,6 +44,11 @@ class TenantData:
     @property
     def has_only_runs(self) -> bool:
         return not (self.schedules or self.batches or self.shared_runs or self.messages)
+
+    def has_grown_since(self, earlier: TenantData) -> bool:
+        """Return whether there are further records that a purge can only delete all at once."""
+        has_new_schedules = not set(self.schedules) <= set(earlier.schedules)
+        return has_new_schedules or self.batches > earlier.batches or self.messages > earlier.messages
 
 
 class Tenants:
@@ -90,20 +97,27 @@ class Tenants:
     async def find(self, tenant: str) -> TenantData:
         """Find the records that `purge` would delete."""
         return TenantData(
-            runs=(await self._runs.delete_many(tenant=tenant, state=_DELETABLE, dry_run=True)).matched,
+            run_ids=(await self._plan_deletion(tenant).preview()).ids,
             schedules=[schedule.name for schedule in await self._schedules.list() if schedule.tenant == tenant],
             batches=await self._store.batches.count(tenant),
             shared_runs=await self._store.batches.count_shared(tenant),
             messages=await self._store.inbox.count_early(tenant),
         )
 
+    def _plan_deletion(self, tenant: str) -> BulkCommand:
+        return BulkCommand.for_filter(self._runs, "delete", {"tenant": tenant, "state": _DELETABLE}, {"reason": None})
+
     async def list_warnings(self, tenant: str) -> tuple[str, ...]:
         """Return the notes for a preview of `purge`."""
         return describe_lost_batches(await self._store.batches.count_sharing(tenant), dry_run=True)
 
-    async def purge(self, tenant: str, on_progress: OnProgress | None) -> BulkResult:
-        """Delete everything except running runs, and return the result for the runs."""
+    async def purge(self, tenant: str, on_progress: OnProgress | None, shown: TenantData | None = None) -> BulkResult:
+        """Delete everything except running runs, or only what was `shown`, and return the result for the runs."""
         data = await self.find(tenant)
+        if shown is not None and data.has_grown_since(shown):
+            raise RunStateConflict(
+                f"Tenant {tenant} has new schedules, batches, or messages, so nothing was deleted. Repeat the command."
+            )
         notes = describe_lost_batches(await self._store.batches.count_sharing(tenant), dry_run=False)
         for schedule in data.schedules:
             await self._schedules.delete(schedule, force=True)
@@ -115,5 +129,9 @@ class Tenants:
         if data.messages:
             messages = plural(await self._store.inbox.delete_early(tenant), "message")
             await self._audit.record_done("delete", f"{messages} of tenant {tenant}", tenant=tenant)
-        result = await self._runs.delete_many(tenant=tenant, state=_DELETABLE, on_progress=on_progress)
+        deletion = self._plan_deletion(tenant)
+        if shown is None:
+            result = await deletion.apply(on_progress=on_progress)
+        else:
+            result = await deletion.confirm(shown.run_ids, on_progress)
         return replace(result, notes=(*notes, *result.notes))

@@ -104,7 +104,7 @@ async def purge(
     """
     waiting = Selection(queue=name, state=sorted(WAITING), dry_run=dry_run, yes=yes)
     has_journal = None if half_finished or await _confirm_half_finished(runtime, waiting) else False
-    await change(runtime, "delete", waiting, as_json, has_journal=has_journal)
+    await change(runtime, "delete", waiting, as_json, has_journal=has_journal, reason=None)
 
 
 async def _confirm_half_finished(runtime: Runtime, waiting: Selection) -> bool:

@@ -153,14 +153,14 @@ async def purge(
     admin = get_admin(runtime)
     data = await admin.tenants.find(name)
     others = "" if data.has_only_runs else _describe_other_records(data)
-    result = BulkResult(matched=data.runs, notes=await admin.tenants.list_warnings(name))
+    result = BulkResult(matched=len(data.run_ids), notes=await admin.tenants.list_warnings(name))
     if not dry_run:
         if not yes:
             print_notes(result.notes)
-            runs = plural(data.runs, "run")
+            runs = plural(len(data.run_ids), "run")
             confirm(f"Delete {runs}, {others}?" if others else f"Delete {runs}?", abort=True)
         with show_progress("delete", as_json) as on_progress:
-            result = await admin.tenants.purge(name, on_progress)
+            result = await admin.tenants.purge(name, on_progress, shown=None if yes else data)
     if others:
         print_error(f"{'Would delete' if dry_run else 'Deleted'} {others}.")
     report_result("delete", result, dry_run=dry_run, as_json=as_json)

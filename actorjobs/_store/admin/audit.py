@@ -23,6 +23,10 @@ from actorjobs._store.user_transactions import TransactionalRepository
 
 AUDIT_RETENTION: Final = timedelta(days=365)
 PURGE_BATCH_SIZE: Final = 1000
+DETAIL_ACTIONS: Final = {
+    action: f"{action} details" for action in ("cancel", "retry", "replay", "reschedule", "delete")
+}
+"""The action of the entries that name the runs of a bulk operation, by the action of the operation."""
 
 
 def new_audit_entry(
@@ -79,6 +83,7 @@ class AuditStore(TransactionalRepository):
         actions: Sequence[str] | None = None,
         tenant: str | None = None,
         oldest_first: bool = False,
+        details: bool = False,
     ) -> Sequence[AuditEntry]:
         """List entries, newest first by default, continuing from the ID `cursor`."""
         query = select(audit_log).where(audit_log.c.namespace == self._context.namespace)
@@ -91,6 +96,8 @@ class AuditStore(TransactionalRepository):
             query = query.where(audit_log.c.principal == truncate_name(principal))
         if actions is not None:
             query = query.where(audit_log.c.action.in_([truncate_name(action) for action in actions]))
+        elif not details:  # A large operation has thousands of them.
+            query = query.where(audit_log.c.action.not_in(DETAIL_ACTIONS.values()))
         if tenant is not None:  # An empty name selects the entries without a tenant.
             query = query.where(func.coalesce(audit_log.c.tenant, "") == truncate_name(tenant))
         order = audit_log.c.id if oldest_first else audit_log.c.id.desc()

@@ -12,18 +12,16 @@ from starlette.responses import Response
 
 from actorjobs._admin.cancellations import DeadLetters
 from actorjobs._admin.diagnostics.explain import format_duration
-from actorjobs._model.lifecycle import CANCELABLE, TERMINAL
+from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BatchInfo, BatchState, Run, RunState
 from actorjobs._runtime.runtime import get_admin
 from actorjobs._store.dependencies.batches import callback_batch_ids
-from actorjobs.errors import InvalidOption, RunNotFound
-from actorjobs.web._actions import load_notes, redirect_with_notes, require_action, spare_dead_letters
-from actorjobs.web._http import form_value
+from actorjobs.errors import RunNotFound
+from actorjobs.web._actions import load_notes
 from actorjobs.web._pages.run_table import build_rows
 from actorjobs.web._render import charts
 from actorjobs.web._render.formatting import format_count
 from actorjobs.web._request import RequestContext
-from actorjobs.web._search import format_term
 
 MAX_CELLS: Final = 600
 MAX_NODES_PER_STAGE: Final = 4
@@ -94,9 +92,7 @@ async def show_batch(ctx: RequestContext) -> Response:
         waiting=batch.total - finished - counts[RunState.RUNNING],
         seconds_left=seconds_left,
         failed_rows=await build_rows(ctx, failed_runs),
-        has_children=bool(children),
         dead_letters=dead_letters,
-        sparing_search=spare_dead_letters(format_term("batch", batch.id), CANCELABLE),
         notes=await load_notes(ctx, f"batch {batch.id}"),
     )
 
@@ -179,19 +175,3 @@ async def _load_callback_nodes(ctx: RequestContext, batch_id: str, declared: Any
         if not len(dispatched):
             nodes += [Node(job=job, note=trigger) for job in declared.get(kind, ())]
     return nodes
-
-
-async def update_batch(ctx: RequestContext) -> Response:
-    """Retry or cancel a batch."""
-    batches = ctx.runtime.batches
-    action = ctx.request.path_params["action"]
-    apply = {"retry": batches._retry, "cancel": batches._cancel}.get(action)  # pyright: ignore[reportPrivateUsage]
-    if apply is None:
-        raise InvalidOption(f"Unknown batch action {action!r}. Expected 'retry' or 'cancel'.")
-    require_action(ctx, action)
-    reason = form_value(await ctx.form(), "reason")
-    batch_id = ctx.request.path_params["id"]
-    notes = await apply(batch_id, reason=reason)
-    return await redirect_with_notes(
-        ctx, f"/batches/{batch_id}", action=action, target=f"batch {batch_id}", notes=notes
-    )

@@ -16,7 +16,7 @@ from actorjobs.web._http import form_value, safe_redirect_path
 from actorjobs.web._render.formatting import format_clock, parse_time_zone
 from actorjobs.web._render.navigation import build_menu, load_badges
 
-FORM_TEMPLATES: Final = frozenset({"edit.html", "bulk.html", "job.html", "secrets.html"})
+FORM_TEMPLATES: Final = frozenset({"edit.html", "bulk.html", "batch_action.html", "job.html", "secrets.html"})
 """Pages with forms, which live updates must not replace."""
 
 

@@ -115,7 +115,7 @@ async def test_confirmed_bulk_action_applies_to_every_run(shop: Shop) -> None:
     assert await call(shop, "POST", "/bulk", json=body | {"dry_run": True}) == {"matched": 1, "notes": []}
     page = await shop.text("/runs/bulk", action="cancel", scope="all", q="")
     assert 'name="everything"' in page
-    await shop.post("/runs/bulk", action="cancel", scope="all", q="", everything="true")
+    await shop.confirm("/runs/bulk", action="cancel", scope="all", q="", everything="true")
     while not (await shop.runtime.runs.counts()).states[aj.RunState.CANCELED]:
         await asyncio.sleep(0.02)
 

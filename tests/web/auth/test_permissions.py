@@ -77,6 +77,7 @@ async def test_each_change_requires_exactly_its_permissions(shop: Shop, users: U
         changes += [(permission, "POST", f"{root}/runs/{later}/{action}", {}) for root in ("", "/api/v1")]
         changes += [(permission, "POST", "/runs/bulk", {"action": action, **no_match})]
         changes += [(permission, "POST", "/api/v1/bulk", {"action": action, "q": "tag:none", "dry_run": True})]
+    await shop.confirm("/runs/bulk", action="retry", **no_match)
     changes += [("retry", "POST", "/operations/1/stop", {})]
     for permissions, method, path, body in changes:
         for permission in permissions.split():
@@ -161,7 +162,7 @@ async def test_api_dispatches_and_changes_are_audited_once(shop: Shop) -> None:
     body = {"job": "shop:order", "payload": {"id": 3, "email": "ada@example.org"}, "delay": 3600}
     for _ in range(2):
         await shop.browser.post("/ops/jobs/api/v1/runs", json=body, headers={"idempotency-key": "a"})
-    response = await shop.post(
+    response = await shop.confirm(
         "/runs/bulk", action="cancel", scope="all", q="payload.email:ada@example.org", reason="asked"
     )
     assert "ada@" not in await wait_for_operation(shop, response.headers["location"])
@@ -170,6 +171,7 @@ async def test_api_dispatches_and_changes_are_audited_once(shop: Shop) -> None:
         ("ann", "api", "dispatch", 1),
         ("ann", "api", "dispatch duplicate", None),
         ("ann", "dashboard", "cancel", None),
+        ("ann", "dashboard", "cancel details", 1),
         ("ann", "dashboard", "cancel finished", 1),
     ]
     assert "ada@" not in str(entries)
@@ -201,7 +203,7 @@ async def test_nothing_outside_the_scope_is_visible_or_changed(runs_url: str, ki
         await runtime.runs.wait(other.id, 60)
         await runtime.schedules.put(aj.Schedule("foreign", job=outside, cron="@yearly"))
         await runtime.schedules.put(aj.Schedule("own", job=order.envelope(Order(id=1), tenant="acme"), cron="@yearly"))
-        await users.request("POST", "/runs/bulk", {"action": "cancel", "id": other.id, "reason": "foreign"})
+        await users.shop.confirm("/runs/bulk", action="cancel", id=other.id, reason="foreign")
         await wait_for_operation(users.shop, "/operations/1")
         groups = [group.id for group in await runtime.errors.list()]
         routes = [(method, path) for path, (_, methods) in PAGES.items() for method in methods]
@@ -244,7 +246,7 @@ async def test_nothing_outside_the_scope_is_visible_or_changed(runs_url: str, ki
         await user.post("/queues/orders/pause", 303 if kind == "queues" else 403)
         by_payload = {"action": "delete", "q": "payload.id:-1", "dry_run": True}
         assert (await users.request("POST", "/api/v1/bulk", by_payload)).json() == {"matched": 1, "notes": []}
-        deleting = await user.post("/runs/bulk", action="delete", scope="all", everything="true")
+        deleting = await user.confirm("/runs/bulk", action="delete", scope="all", everything="true")
         assert "1 of 1 run" in await wait_for_operation(user, deleting.headers["location"])
         assert [run.id for run in await runtime.runs.list()] == [other.id]
 
@@ -363,6 +365,6 @@ async def test_search_never_widens_a_job_scope(sqlite_url: str) -> None:
 
 async def test_background_operation_records_the_user_in_the_history(shop: Shop, users: Users) -> None:
     run = await approve.options(delay=3600).dispatch()
-    await users.request("POST", "/runs/bulk", {"action": "cancel", "id": run.id})
+    await users.shop.confirm("/runs/bulk", action="cancel", id=run.id)
     await wait_for_operation(users.shop, "/operations/1")
     assert (await shop.runtime.runs.history(run.id))[-1].detail["by"] == "eve"

@@ -399,17 +399,21 @@ async def test_bulk_actions_apply_to_selected_or_all_matching_runs(shop: Shop) -
     confirmation = await shop.text("/runs/bulk", action="retry", scope="all", q="state:dead_lettered")
     assert "Retry 3 runs?" in confirmation
     form: dict[str, Any] = {"action": "retry", "scope": "all", "q": "state:dead_lettered", "reason": "fixed"}
-    assert "3 of 3 runs" in await wait_for_operation(shop, (await shop.post("/runs/bulk", **form)).headers["location"])
+    assert "3 of 3 runs" in await wait_for_operation(
+        shop, (await shop.confirm("/runs/bulk", **form)).headers["location"]
+    )
     for run in failed:
         await shop.runtime.runs.wait(run.id, 60)
         assert (await shop.runtime.runs.get(run.id)).attempt == 2
     selected: dict[str, Any] = {"action": "delete", "id": [run.id for run in failed[:2]]}
     assert "2 of 2 runs" in await wait_for_operation(
-        shop, (await shop.post("/runs/bulk", **selected)).headers["location"]
+        shop, (await shop.confirm("/runs/bulk", **selected)).headers["location"]
     )
     waiting = [await order.dispatch(Order(id=n), delay=60) for n in (1, 2)]
     later: dict[str, Any] = {"action": "reschedule", "scope": "all", "q": "queue:orders", "at": "3h"}
-    assert "2 of 2 runs" in await wait_for_operation(shop, (await shop.post("/runs/bulk", **later)).headers["location"])
+    assert "2 of 2 runs" in await wait_for_operation(
+        shop, (await shop.confirm("/runs/bulk", **later)).headers["location"]
+    )
     assert {(await handle.run()).available_at > datetime.now(UTC) + timedelta(hours=2) for handle in waiting} == {True}
     assert "No runs are selected" in await shop.text("/runs/bulk", 422, action="delete")
     assert "Unknown action" in await shop.text("/runs/bulk", 422, action="paint", scope="all")
@@ -431,7 +435,7 @@ async def test_held_key_is_dismissed_and_selected_runs_are_retried_in_order(shop
             await runtime.runs.wait(run_id, 60)
             assert "do-cancel" in await shop.text(f"/runs/{run_id}")
             await shop.post(f"/runs/{run_id}/cancel")
-    await wait_for_operation(shop, (await shop.post("/runs/bulk", action="retry", id=ids[::-1])).headers["location"])
+    await wait_for_operation(shop, (await shop.confirm("/runs/bulk", action="retry", id=ids[::-1])).headers["location"])
     async with aj.Runtime(store=shop.runtime.store.url, jobs=[post], grace=0) as runtime:
         for run_id in ids:
             await runtime.runs.wait(run_id, 60)
@@ -458,7 +462,9 @@ async def test_double_click_does_not_replay_twice(shop: Shop) -> None:
         response = await shop.post(f"/runs/{run.id}/{action}", 409, **edit)
         assert "has superseded it" in response.text
     form: dict[str, Any] = {"action": "replay", "id": run.id}
-    assert "0 of 1 run" in await wait_for_operation(shop, (await shop.post("/runs/bulk", **form)).headers["location"])
+    assert "0 of 0 runs" in await wait_for_operation(
+        shop, (await shop.confirm("/runs/bulk", **form)).headers["location"]
+    )
     assert len(await shop.runtime.runs.list()) == 2
 
 
@@ -472,7 +478,7 @@ async def test_operation_is_audited_at_its_start_and_can_be_stopped(shop: Shop) 
         "rate": "0.01/s",
         "reason": "a strike",
     }
-    path = (await shop.post("/runs/bulk", **form)).headers["location"].removeprefix("/ops/jobs")
+    path = (await shop.confirm("/runs/bulk", **form)).headers["location"].removeprefix("/ops/jobs")
     await becomes(shop.runtime.audit.list)
     assert "a strike" in await shop.text("/audit")
     app = Starlette()
@@ -505,7 +511,9 @@ async def test_error_group_is_replayed(shop: Shop) -> None:
         "q": f"error:{group.id} state:dead_lettered",
         "rate": "100",
     }
-    assert "2 of 2 runs" in await wait_for_operation(shop, (await shop.post("/runs/bulk", **form)).headers["location"])
+    assert "2 of 2 runs" in await wait_for_operation(
+        shop, (await shop.confirm("/runs/bulk", **form)).headers["location"]
+    )
     while len(await shop.runtime.runs.list(state="dead_lettered", replayed=False)) < 2:
         await asyncio.sleep(0.02)
     assert (await shop.runtime.errors.get(group.id)).dead_lettered == 2  # Replayed runs no longer count.
@@ -671,16 +679,16 @@ async def test_bulk_cancel_dismisses_dead_letters_and_skips_other_finished_runs(
 
     succeeded = (await shop.finished_run(1)).id
     async with aj.Runtime(store=shop.runtime.store.url, jobs=[post], grace=0) as runtime:
-        for scope, skipped in (("selected", 1), ("all", 0)):
+        for scope in ("selected", "all"):
             failed = (await shop.finished_run(-1)).id
             holder = await runtime.runs.wait((await post.dispatch()).id, 60)
-            response = await shop.post(
+            response = await shop.confirm(
                 "/runs/bulk", action="cancel", scope=scope, q="state:dead_lettered", id=[holder.id, succeeded, failed]
             )
             location = response.headers["location"]
             await wait_for_operation(shop, location)
             operation = (await shop.browser.get(location.replace("/operations", "/api/v1/operations"))).json()
-            assert (operation["runs"], operation["skipped"]) == (2, skipped)
+            assert (operation["runs"], operation["skipped"]) == (2, 0)
             assert (await runtime.runs.get(holder.id)).state is aj.RunState.CANCELED
 
 
