@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from html.parser import HTMLParser
 from typing import Any
 
 import pytest
@@ -14,17 +13,18 @@ from actorjobs._codec import encode
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs.web import Dashboard, User
 from tests.web.conftest import SECRET, Order, Shop, make_browser, order
+from tests.web.form_reader import FormReader
 
 pytestmark = pytest.mark.slow
 
 FORM: dict[str, Any] = {
-    "field.json.id": "5",
-    "field.text.email": "",
-    "field.json.express": "false",
-    "field.maybe.day": "",
-    "field.json.accounts": "[]",
-    "field.text.bank": "",
-    "field.maybe.pin": "",
+    "field.id": "5",
+    "field.email": "",
+    "field.express": "false",
+    "field.day": "",
+    "field.accounts": "[]",
+    "field.bank": "",
+    "field.pin": "",
 }
 
 
@@ -42,7 +42,7 @@ async def submit(shop: Shop, run_id: str, form: dict[str, Any]) -> set[str]:
 
 async def test_form_keeps_unset_fields_and_explicit_nulls(shop: Shop) -> None:
     run = await order.dispatch(Order(id=4, day=None))
-    assert await submit(shop, run.id, FORM | {"field.json.express": "true"}) == {"id", "day", "express"}
+    assert await submit(shop, run.id, FORM | {"field.express": "true"}) == {"id", "day", "express"}
 
 
 async def test_form_does_not_set_the_defaults_that_it_shows(shop: Shop) -> None:
@@ -82,32 +82,6 @@ async def greet(name: str, greeting: str = "Hello", times: int = 2) -> str:
     return f"{greeting} {name} {times}"
 
 
-class FormReader(HTMLParser):
-    """A parser of the payload inputs and the flag that a browser would submit."""
-
-    def __init__(self, page: str) -> None:
-        super().__init__()
-        self.inputs: dict[str, str] = {}
-        self._name = ""
-        self._is_in_value = False
-        self.feed(page)
-
-    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        attributes = dict(attrs)
-        if tag != "option":
-            self._name = attributes.get("name") or ""
-        if self._name.startswith("field.") or self._name == "again":
-            self.inputs.setdefault(self._name, attributes.get("value") or "")
-            self._is_in_value = tag == "textarea" or "selected" in attributes
-
-    def handle_data(self, data: str) -> None:
-        if self._is_in_value:
-            self.inputs[self._name] += data
-
-    def handle_endtag(self, tag: str) -> None:
-        self._is_in_value = False
-
-
 @pytest.fixture
 async def users(runs_url: str) -> AsyncGenerator[Shop]:
     async with aj.Runtime(store=runs_url, jobs=[update, greet]) as runtime:
@@ -119,7 +93,8 @@ async def fill_in(users: Shop, path: str, **changes: str) -> Any:
     inputs = FormReader((await users.browser.get(path)).text).inputs
     form = {name: changes.get(name.rpartition(".")[2], text) for name, text in inputs.items()}
     response = await users.browser.post(path, data=form)
-    return (await users.runtime.runs.wait(response.headers["location"].rpartition("/")[2], 60)).result
+    run_id = response.headers["location"].rpartition("/")[2].partition("?")[0]
+    return (await users.runtime.runs.wait(run_id, 60)).result
 
 
 async def finish_old_run(users: Shop, **payload: Any) -> str:

@@ -10,7 +10,8 @@ from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.replays import Replay
 from actorjobs._admin.runs import Runs
 from actorjobs._engine.services import Services
-from actorjobs._jobs.dispatch.request import RunHandle
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.dispatch.request import Dispatchable, RunHandle
 from actorjobs._jobs.options.unique import may_replace
 from actorjobs._model.durable import RunKey
 from actorjobs._model.payload_fingerprint import BodyFormat, digest_body
@@ -30,6 +31,13 @@ def with_request_digest(envelope: Envelope, sent: object) -> Envelope:
         return envelope
     digest = digest_body(BodyFormat.REQUEST, sent)
     return ReceivedEnvelope.model_construct(envelope.model_fields_set, **vars(envelope), body_digest=digest)
+
+
+def build_envelope_by_name(definition: Definition, payload: Any) -> Envelope:
+    """Build an envelope like `Runtime.envelope`, from a payload that has field names instead of aliases."""
+    definition.constructor_args("{}")  # A run that lacks a required argument could only be dead-lettered.
+    job = Dispatchable[Any, Any](definition)
+    return job._envelope(job._build(definition.payload.encode(payload, by_name=True), {}))  # pyright: ignore[reportPrivateUsage]
 
 
 class AuditedDispatcher:

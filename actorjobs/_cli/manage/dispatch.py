@@ -12,9 +12,9 @@ from typing import Annotated, Any, BinaryIO
 
 import typer
 
-from actorjobs import _codec as codec
 from actorjobs._admin.context import RunSync
 from actorjobs._admin.operators.dispatch import with_request_digest
+from actorjobs._admin.operators.entries import parse_exact, read_payload
 from actorjobs._cli.app_loader import get_service_name, load_app
 from actorjobs._cli.connection import AppOption, JsonOption, system_user
 from actorjobs._cli.output import print_error, print_json, print_line, print_result, progress_bar
@@ -22,7 +22,7 @@ from actorjobs._cli.stdout import OutputFailed
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._model.principal import acting_as
 from actorjobs._model.run import Envelope, Run, RunState
-from actorjobs._runtime.runtime import Runtime, get_admin
+from actorjobs._runtime.runtime import Runtime, get_admin, get_definitions
 from actorjobs._support.clock import seconds
 from actorjobs._support.text import plural
 from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid, ResultInvalid, ResultTimeout, RunFailed
@@ -65,7 +65,7 @@ def dispatch(
         seconds(timeout, "--timeout")
     options = {"queue": queue, "delay": delay, "priority": priority, "idempotency_key": key, "tenant": tenant}
     overrides = {option: value for option, value in options.items() if value is not None}
-    value = None if payload is None else codec.parse(payload)
+    value = None if payload is None else parse_exact(payload)
     runtime = load_app(app_name)
     with closing(configure(service_name=get_service_name(app_name))), acting_as(system_user(), via="cli"):
         if wait:
@@ -83,13 +83,18 @@ def _open_client(runtime: Runtime) -> Generator[RunSync]:
         yield partial(Runtime.run_sync, runtime)
 
 
+def _build_envelope(runtime: Runtime, name: str, entered: Any, options: dict[str, Any]) -> Envelope:
+    payload = read_payload(get_definitions(runtime)[name], entered)
+    return with_request_digest(runtime.envelope(name, payload, **options), payload)
+
+
 async def _dispatch(runtime: Runtime, envelopes: Sequence[Envelope]) -> Sequence[RunHandle[Any]]:
     return await get_admin(runtime).dispatcher.dispatch(runtime, envelopes) if envelopes else ()
 
 
 def _dispatch_one(runtime: Runtime, name: str, payload: Any, options: dict[str, Any], as_json: bool) -> None:
     with _open_client(runtime) as run_sync:
-        envelope = with_request_digest(runtime.envelope(name, payload, **options), payload)
+        envelope = _build_envelope(runtime, name, payload, options)
         [accepted] = run_sync(partial(_dispatch, runtime, [envelope]))
     with _fall_back_to_stderr(f"Dispatched run {accepted.id}."):
         text = f"run {accepted.id}" + (" (existing)" if accepted.existing else "")
@@ -101,7 +106,7 @@ def _dispatch_and_wait(
 ) -> None:
     """Dispatch a run and print its redacted result, or raise the reason why it has none."""
     with _open_client(runtime) as run_sync:
-        envelope = with_request_digest(runtime.envelope(name, payload, **options), payload)
+        envelope = _build_envelope(runtime, name, payload, options)
         [handle] = run_sync(partial(_dispatch, runtime, [envelope]))
         if not as_json:
             print_error(f"Waiting for run {handle.id}" + (" (existing)." if handle.existing else "."))
@@ -156,7 +161,7 @@ def _dispatch_file(runtime: Runtime, name: str, file: Path, options: dict[str, A
             envelopes: list[Envelope] = []
             for number, line in chunk:
                 try:
-                    envelopes.append(runtime.envelope(name, codec.parse(line), **options))
+                    envelopes.append(_build_envelope(runtime, name, parse_exact(line), options))
                 except PayloadInvalid as error:
                     rejected.append((number, str(error)))
             try:

@@ -17,6 +17,7 @@ from starlette.responses import Response
 from actorjobs._admin.bulk import MAX_REPORTED_FAILURES
 from actorjobs._admin.filters import MIN_RATE
 from actorjobs._admin.operators.dispatch import with_request_digest
+from actorjobs._admin.operators.entries import load_exact, read_message, read_payload
 from actorjobs._admin.operators.tenant_list import PAGE_SIZE, TenantPage
 from actorjobs._admin.runs import MAX_PAGE_SIZE
 from actorjobs._model.logs import LogLine
@@ -25,7 +26,7 @@ from actorjobs._runtime.runtime import get_admin, get_definitions
 from actorjobs._store.records import QueueInfo
 from actorjobs._store.reports import ErrorGroup, LimitUsage, RunCounts, ScheduleInfo
 from actorjobs._support.validation import normalize_tenant
-from actorjobs.errors import InvalidOption, RunNotFound
+from actorjobs.errors import InvalidOption, PayloadInvalid, RunNotFound
 from actorjobs.web import _actions as actions
 from actorjobs.web._api.openapi import Body, Endpoint, build_document
 from actorjobs.web._auth.permissions import require
@@ -227,11 +228,14 @@ async def _parse_body(ctx: RequestContext, model: type[B]) -> B:
         limit = max([limit, *(4 * get_definitions(ctx.runtime)[job].max_size for job in ctx.runtime.job_names)])
     raw = await read_body(ctx.request, limit)
     try:
-        return model.model_validate_json(raw or b"{}")
+        body = model.model_validate_json(raw or b"{}")
     except ValidationError as error:
         detail = error.errors(include_input=False, include_url=False)[0]
         location = ".".join(map(str, detail["loc"])) or "request body"
         raise InvalidOption(f"Invalid {location}: {detail['msg']}") from None
+    # Pydantic has rounded the fractions in the application's own data.
+    exact = {name: load_exact(raw)[name] for name in body.model_fields_set & {"payload", "value"}}
+    return body.model_copy(update=exact)
 
 
 def _list_flags(body: Body) -> list[str]:
@@ -324,9 +328,11 @@ async def dispatch_run(ctx: RequestContext) -> Any:
     options = body.model_dump(exclude={"job", "payload"})
     options["idempotency_key"] = ctx.request.headers.get("idempotency-key")
     overrides: Any = {name: value for name, value in options.items() if value is not None}
-    envelope = ctx.runtime.envelope(body.job, body.payload, **overrides)
-    scope.check_dispatch(envelope, get_definitions(ctx.runtime)[body.job].queue)
-    envelope = with_request_digest(envelope, body.payload).model_copy(update={"dispatched_by": ctx.user.name})
+    definition = get_definitions(ctx.runtime)[body.job]
+    payload = read_payload(definition, body.payload)
+    envelope = ctx.runtime.envelope(body.job, payload, **overrides)
+    scope.check_dispatch(envelope, definition.queue)
+    envelope = with_request_digest(envelope, payload).model_copy(update={"dispatched_by": ctx.user.name})
     [handle] = await get_admin(ctx.runtime).dispatcher.dispatch(ctx.runtime, [envelope])
     return {"id": handle.id, "existing": handle.existing}
 
@@ -359,7 +365,11 @@ async def replay_run(ctx: RequestContext) -> Any:
         replay = await ctx.runtime.runs._replay_one(run.id, **options)  # pyright: ignore[reportPrivateUsage]
     else:
         actions.require_edit_permission(ctx)
-        replay = await replay_edited(ctx, await load_draft(ctx, run), lambda: body.payload, **options)
+        draft = await load_draft(ctx, run)
+        try:
+            replay = await replay_edited(ctx, draft, lambda: draft.read_json(body.payload), **options)
+        except PayloadInvalid as error:
+            raise PayloadInvalid(draft.redactor.text(str(error))) from None
     return {"id": replay.handle.id, "existing": False, "notes": replay.notes}
 
 
@@ -377,7 +387,8 @@ async def send_message(ctx: RequestContext) -> None:
     require(ctx.user, "send")
     run = await ctx.data.run(ctx.request.path_params["id"])
     body = await _parse_body(ctx, MessageBody)
-    await ctx.runtime.runs.send(run.id, body.name, body.value, key=body.key)
+    value = read_message(get_definitions(ctx.runtime).get(run.job), body.name, body.value)
+    await ctx.runtime.runs.send(run.id, body.name, value, key=body.key)
 
 
 async def start_operation(ctx: RequestContext) -> Any:

@@ -1,132 +1,195 @@
-"""Generate payload forms from a job's JSON Schema, and parse their submissions."""
+"""The form for a payload or a message, which the dispatch, replay and message pages share."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import tzinfo
 from typing import Any, Final, cast
-
-import orjson
+from urllib.parse import quote
 
 from actorjobs import _codec as codec
+from actorjobs._admin.operators.entries import EntryInvalid, Problem
+from actorjobs._admin.operators.masks import restore_secrets
+from actorjobs._admin.operators.shapes import Schema, Shape, build_schema
+from actorjobs._codec.invalid_values import format_path
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.payloads import ModelPayload
-from actorjobs.errors import PayloadInvalid
-from actorjobs.web._http import form_value
-from actorjobs.web._render.formatting import format_json
+from actorjobs.errors import ActorJobsError, PayloadInvalid
+from actorjobs.web._pages.inputs import Input, normalize_line_breaks
 from actorjobs.web._render.redaction import strip_secret_defaults
 
 FIELD_PREFIX: Final = "field."
 RAW_PAYLOAD_FIELD: Final = "payload"
+MAX_FIELD_ERRORS: Final = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Field:
-    """A form input.
-
-    Attributes:
-        name: `field.<encoding>.<property>`, or `payload` for the entire payload. The
-            encoding is `text`, `maybe` (text that is omitted if blank) or `json`.
-        kind: The input type, one of `text`, `number`, `choice` and `json`.
-        options: The values of a `choice` input.
-    """
+    """An input as it is rendered, with its current text and its errors."""
 
     name: str
     label: str
-    kind: str
-    value: str
-    is_required: bool = False
-    description: str = ""
-    options: Sequence[str] = ()
+    input: Input
+    text: str
+    errors: Sequence[str]
 
 
-def build_fields(schema: Mapping[str, Any], payload: Any, form: Mapping[str, Sequence[str]] | None) -> list[Field]:
-    """Build one input per property of a JSON Schema, filled from `form` or else from `payload`.
+@dataclass(frozen=True, slots=True)
+class FormView:
+    """The fields of a form, and the error to show above them."""
 
-    If the payload is not an object with properties, the result is a single JSON input.
+    fields: Sequence[Field]
+    error_message: str | None
+
+
+class PayloadForm:
+    """A form with one input per field, or a single input for a value that has no fields.
+
+    A submission starts from the shown value, and changes only the fields whose text differs.
     """
-    properties = cast("dict[str, dict[str, Any]]", schema.get("properties") or {})
-    submitted = {name: texts[0] for name, texts in (form or {}).items()}
-    if not properties or not isinstance(payload, Mapping | None):
-        text = submitted.get(RAW_PAYLOAD_FIELD, format_json(payload))
-        return [Field(name=RAW_PAYLOAD_FIELD, label="Payload (JSON)", kind="json", value=text)]
-    values = cast("Mapping[str, Any]", payload or {})
-    required = schema.get("required", ())
-    fields: list[Field] = []
-    for name, subschema in properties.items():
-        kind, encoding, options = _choose_input(subschema, schema.get("$defs", {}))
-        input_name = f"{FIELD_PREFIX}{encoding}.{name}"
-        value = values.get(name, subschema.get("default"))
-        if value is None:
-            text = ""
-        elif encoding != "json" and isinstance(value, str):
-            text = value
+
+    def __init__(
+        self,
+        type_codec: codec.TypeCodec | None,
+        hidden_fields: frozenset[str],
+        zone: tzinfo,
+        *,
+        shown: Any = None,
+        original: Any = None,
+        name: str = RAW_PAYLOAD_FIELD,
+    ) -> None:
+        """Create a form.
+
+        Args:
+            type_codec: The codec of the declared type, if there is one.
+            hidden_fields: The fields whose defaults must not be shown.
+            zone: The page's time zone.
+            shown: The redacted value to edit, or `None` for a new value.
+            original: The same value with its secrets.
+            name: The name of the input for a value that has no fields.
+        """
+        self._codec = type_codec
+        self._name = name
+        self._shown = shown
+        self._original = original
+        schema = strip_secret_defaults(build_schema(type_codec), hidden_fields)
+        shape = Shape.from_schema(schema)
+        self._has_fields = _has_fields(shape) and isinstance(shown, dict | None)
+        if self._has_fields:
+            self._inputs = _build_inputs(shape, shown or {}, zone)
         else:
-            text = format_json(value)
-        fields.append(
+            self._inputs = {name: Input(path=(), shape=shape, shown=shown, zone=zone)}
+
+    def read(self, submitted: Mapping[str, Sequence[str]]) -> Any:
+        """Return the submitted value as valid JSON, with field names instead of aliases.
+
+        Raises:
+            EntryInvalid: The value is invalid.
+            PayloadInvalid: The value cannot be stored, or the form was rendered for another type.
+        """
+        names = {name for name in submitted if name.startswith(FIELD_PREFIX) or name == self._name}
+        if not names.issubset(self._inputs):
+            raise PayloadInvalid("The fields have changed since this form was opened. Check them, and submit it again.")
+        # The whole value has the key `None`, and a field has its name.
+        values: dict[Any, Any] = dict(self._shown or {}) if self._has_fields else {None: self._shown}
+        problems: list[Problem] = []
+        for name, input_ in self._inputs.items():
+            try:
+                _apply_text(values, input_, _get_text(submitted, name, input_))
+            except EntryInvalid as error:
+                problems += error.problems
+        try:
+            value = restore_secrets(values if self._has_fields else values.get(None), self._shown, self._original)
+        except EntryInvalid as error:
+            raise EntryInvalid(*problems, *error.problems) from None
+        unread = {problem.path[:1] for problem in problems}
+        if self._codec is not None and (self._has_fields or not problems):
+            errors = self._codec.list_errors(codec.encode(value))
+            problems += [Problem(path, message) for path, message in errors if path[:1] not in unread]
+        if problems:
+            raise EntryInvalid(*problems)
+        return value
+
+    def view(
+        self,
+        submitted: Mapping[str, Sequence[str]] | None = None,
+        error: ActorJobsError | None = None,
+        redact: Callable[[str], str] = str,
+    ) -> FormView:
+        """Return the fields to render, with the submitted texts and the error that they caused."""
+        errors: defaultdict[str | None, list[str]] = defaultdict(list)
+        if isinstance(error, EntryInvalid):
+            for problem in error.problems:
+                name, message = self._locate(problem)
+                errors[name].append(redact(message))
+        elif error is not None:
+            errors[None].append(redact(str(error)))
+        fields = [
             Field(
-                name=input_name,
-                label=name,
-                kind=kind,
-                value=submitted.get(input_name, text),
-                is_required=name in required,
-                description=str(subschema.get("description", "")),
-                options=options,
+                name=name,
+                label=str(input_.path[0]) if input_.path else name.capitalize(),
+                input=input_,
+                text=_get_text(submitted or {}, name, input_),
+                errors=errors[name][:MAX_FIELD_ERRORS],
             )
+            for name, input_ in self._inputs.items()
+        ]
+        if error is None:
+            return FormView(fields, None)
+        return FormView(fields, "; ".join(errors[None][:MAX_FIELD_ERRORS]) or "Correct the marked fields.")
+
+    def _locate(self, problem: Problem) -> tuple[str | None, str]:
+        """Return the name of the input that has a problem, if any, and the message to show."""
+        name = next((name for name, item in self._inputs.items() if problem.path[: len(item.path)] == item.path), None)
+        inner_path = problem.path if name is None else problem.path[len(self._inputs[name].path) :]
+        location = format_path("", inner_path).removeprefix(".")
+        return name, f"{location}: {problem.message}" if location else problem.message
+
+
+def _has_fields(shape: Shape) -> bool:
+    """Return `True` for a single object type with declared fields, or with no fields at all."""
+    if len(shape.variants) != 1:
+        return False
+    return bool(shape.variants[0].get("properties")) or shape.list_field_names({}) is not None
+
+
+def _build_inputs(shape: Shape, values: Mapping[str, Any], zone: tzinfo) -> dict[str, Input]:
+    """Build an input for each declared field, and for each other field that the value has."""
+    [schema] = shape.variants
+    declared = cast("Mapping[str, Schema]", schema["properties"])
+    inputs: dict[str, Input] = {}
+    for name in dict.fromkeys([*declared, *values]):
+        field = declared.get(name, {})
+        inputs[FIELD_PREFIX + quote(name)] = Input(
+            path=(name,),
+            shape=shape.get_member(values, name),
+            shown=values.get(name, field.get("default")),
+            zone=zone,
+            is_required=name in schema.get("required", ()),
+            is_declared=name in declared,
+            description=str(field.get("description", "")),
         )
-    return fields
+    return inputs
 
 
-def payload_schema(definition: Definition) -> dict[str, Any]:
-    """Return the JSON Schema of a job's payload, without the defaults of secret fields."""
-    schema: dict[str, Any] = strip_secret_defaults(definition.payload.codec.json_schema(), definition.hidden_fields)
-    return schema
+def _get_text(submitted: Mapping[str, Sequence[str]], name: str, input_: Input) -> str:
+    return normalize_line_breaks(submitted[name][0]) if name in submitted else input_.text
 
 
-def parse_payload(form: Mapping[str, Sequence[str]]) -> Any:
-    """Parse a submitted form into a JSON value.
-
-    Raises:
-        PayloadInvalid: A JSON input does not contain valid JSON.
-    """
-    if RAW_PAYLOAD_FIELD in form:
-        return codec.parse(form_value(form, RAW_PAYLOAD_FIELD) or "null")
-    payload: dict[str, Any] = {}
-    for input_name, [text, *_] in form.items():
-        encoding, _, name = input_name.removeprefix(FIELD_PREFIX).partition(".")
-        if not input_name.startswith(FIELD_PREFIX) or (encoding != "text" and not text.strip()):
-            continue
-        # Browsers submit line breaks as CRLF.
-        payload[name] = _parse_json_field(name, text) if encoding == "json" else text.replace("\r\n", "\n")
-    return payload
-
-
-def parse_edit(form: Mapping[str, Sequence[str]], schema: Mapping[str, Any], shown: Any) -> Any:
-    """Parse a form that `build_fields` filled from the payload `shown`, which may be `None`.
-
-    An untouched input neither adds nor removes a field. Clearing the input of a nullable
-    field sets it to `null`.
-
-    Raises:
-        PayloadInvalid: A JSON input does not contain valid JSON.
-    """
-    edited = parse_payload(form)
-    if RAW_PAYLOAD_FIELD in form:
-        return edited
-    values = cast("Mapping[str, Any]", shown if isinstance(shown, Mapping) else {})
-    for field in build_fields(schema, values, None):
-        if field.name not in form:
-            continue
-        name = field.label
-        text = form[field.name][0].replace("\r\n", "\n")
-        is_untouched = text == field.value.replace("\r\n", "\n")
-        if is_untouched and name in values:
-            edited.setdefault(name, values[name])
-        elif is_untouched and not field.is_required:
-            edited.pop(name, None)
-        elif not text.strip() and _is_nullable(schema["properties"][name], schema.get("$defs", {})):
-            edited[name] = None
-    return edited
+def _apply_text(values: dict[Any, Any], input_: Input, text: str) -> None:
+    """Set or remove the input's value, unless the input is untouched."""
+    key = input_.path[0] if input_.path else None
+    if text == input_.text:
+        if input_.is_required and input_.shape.is_nullable:
+            values.setdefault(key, None)
+    elif not input_.is_blank(text):
+        values[key] = input_.parse(text)
+    elif input_.is_declared and input_.shape.is_nullable:
+        values[key] = None
+    else:
+        values.pop(key, None)
 
 
 def decode_payload(definition: Definition, value: Any) -> Any:
@@ -136,45 +199,4 @@ def decode_payload(definition: Definition, value: Any) -> Any:
         PayloadInvalid: The value does not match the job's payload model.
     """
     payload = definition.payload
-    return payload.codec.decode(orjson.dumps(value)) if isinstance(payload, ModelPayload) else value
-
-
-def _parse_json_field(name: str, text: str) -> Any:
-    try:
-        return codec.parse(text)
-    except PayloadInvalid as error:
-        raise PayloadInvalid(f"{name}: {error}") from None
-
-
-def _resolve(schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> Mapping[str, Any]:
-    resolved: Mapping[str, Any] = definitions.get(str(schema.get("$ref", "")).rpartition("/")[2], schema)
-    return resolved
-
-
-def _is_nullable(schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> bool:
-    schema = _resolve(schema, definitions)
-    if variants := schema.get("anyOf") or schema.get("oneOf"):
-        return any(_is_nullable(variant, definitions) for variant in variants)
-    if "enum" in schema:
-        return None in schema["enum"]
-    return schema.get("type") in ("null", None)  # The schema of `Any` has no type.
-
-
-def _choose_input(schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> tuple[str, str, Sequence[str]]:
-    """Return the input type, the encoding and the options for a property."""
-    schema = _resolve(schema, definitions)
-    variants = [variant for variant in schema.get("anyOf", ()) if variant.get("type") != "null"]
-    if len(variants) == 1:  # The property is nullable, so a blank input is not an empty string.
-        kind, encoding, options = _choose_input(variants[0], definitions)
-        return kind, "maybe" if encoding == "text" else encoding, options
-    if "enum" in schema:
-        return "choice", "json", [format_json(option) for option in schema["enum"]]
-    match schema.get("type"):
-        case "string":
-            return "text", "text", ()
-        case "integer" | "number":
-            return "number", "json", ()
-        case "boolean":
-            return "choice", "json", ("true", "false")
-        case _:
-            return "json", "json", ()
+    return payload.codec.decode(codec.encode(value)) if isinstance(payload, ModelPayload) else value

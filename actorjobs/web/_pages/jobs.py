@@ -8,13 +8,15 @@ from typing import Any
 
 from starlette.responses import Response
 
+from actorjobs._admin.operators.dispatch import build_envelope_by_name
 from actorjobs._runtime.runtime import get_admin, get_definitions
 from actorjobs._store.records import AttemptStats
 from actorjobs._store.schema.tables import DURATION_BUCKETS
 from actorjobs._store.search.statistics import quantile
 from actorjobs.errors import PayloadInvalid
 from actorjobs.web._auth.permissions import require
-from actorjobs.web._pages.forms import build_fields, decode_payload, parse_edit, payload_schema
+from actorjobs.web._pages.forms import PayloadForm, decode_payload
+from actorjobs.web._render.redaction import strip_secret_defaults
 from actorjobs.web._request import RequestContext
 
 
@@ -60,17 +62,16 @@ def success_rate(succeeded: int, failed: int) -> float | None:
 async def show_job(ctx: RequestContext) -> Response:
     """Render a job with its dispatch form, or dispatch the submitted payload."""
     definition = get_definitions(ctx.runtime)[ctx.request.path_params["name"]]
-    schema = payload_schema(definition)
-    form = await ctx.form() if ctx.request.method == "POST" else None
-    error_message = None
-    if form is not None:
+    form = PayloadForm(definition.payload.codec, definition.hidden_fields, ctx.render.zone)
+    view = form.view()
+    if ctx.request.method == "POST":
         require(ctx.user, "dispatch")
+        submitted = await ctx.form()
         try:
-            payload = decode_payload(definition, parse_edit(form, schema, None))
-            envelope = ctx.runtime.envelope(definition.name, payload)
+            envelope = build_envelope_by_name(definition, decode_payload(definition, form.read(submitted)))
             [run] = await get_admin(ctx.runtime).dispatcher.dispatch(ctx.runtime, [envelope])
             return ctx.render.redirect(f"/runs/{run.id}")
         except PayloadInvalid as error:
-            error_message = str(error)
-    fields = build_fields(schema, None, form)
-    return await ctx.render.page("job.html", job=definition, schema=schema, fields=fields, error_message=error_message)
+            view = form.view(submitted, error)
+    schema = strip_secret_defaults(definition.payload.codec.json_schema(), definition.hidden_fields)
+    return await ctx.render.page("job.html", job=definition, schema=schema, view=view, error_message=view.error_message)
