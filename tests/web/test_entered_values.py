@@ -1,4 +1,4 @@
-"""What an operator enters in the admin API or in a form reaches the handler unchanged."""
+"""A value that is entered in the admin API or in a form reaches the handler unchanged."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ class Problem(NamedTuple):
 
 
 class EntryInvalid(PayloadInvalid):
-    """An entered value is invalid. A form shows each problem beside its field."""
+    """An entered value is invalid. A form shows each problem under its field."""
 
     def __init__(self, *problems: Problem) -> None:
         super().__init__("; ".join(f"{format_path('payload', path)}: {message}" for path, message in problems))

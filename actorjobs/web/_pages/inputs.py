@@ -24,7 +24,7 @@ from actorjobs.web._render.formatting import format_json
 _FORMATS: Final = {
     "string": "text",
     "password": "text",
-    "integer": "whole number",
+    "integer": "integer",
     "number": "number, such as 2.5",
     DECIMAL: "decimal, such as 19.90",
     "date": "date, such as 2026-01-31",
