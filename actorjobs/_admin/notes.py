@@ -6,6 +6,7 @@ import logging
 from collections.abc import Iterable
 
 from actorjobs._engine.services import Services
+from actorjobs._model.work_key import REUSED_KEY_WARNING
 from actorjobs._store.reports import active_metadata
 from actorjobs.errors import StoreUnavailable
 
@@ -29,6 +30,11 @@ class CommandNotes:
         self._postponed_jobs: set[str] = set()
         self._queues: set[str] = set()
         self._link_ids: list[str] = []
+        self._reused_keys: list[str] = []
+
+    def record_reused_key(self, run_id: str, original_id: str) -> None:
+        """Record that an edited replay keeps the idempotency key of its original."""
+        self._reused_keys.append(REUSED_KEY_WARNING % (run_id, original_id))
 
     def record_postponed(self, job: str) -> None:
         """Record that a run of this job is due later than before."""
@@ -57,7 +63,7 @@ class CommandNotes:
             f"No active worker is consuming queue {queue!r}, so its runs will wait until you start one."
             for queue in await self._find_unserved_queues()
         ]
-        return (*unchecked, *await self._describe_canceled_chains(), *unserved)
+        return (*self._reused_keys, *unchecked, *await self._describe_canceled_chains(), *unserved)
 
     async def _describe_canceled_chains(self) -> list[str]:
         if not self._link_ids:

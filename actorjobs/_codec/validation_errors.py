@@ -34,6 +34,11 @@ def explain(failure: ValidationError, what: str) -> str:
     return "; ".join(lines) + (f"; and {omitted} more" if omitted else "")
 
 
+def list_messages(failure: ValidationError) -> list[tuple[tuple[str | int, ...], str]]:
+    """Return the path and the message of each error."""
+    return [(error["loc"], _safe_message(error)) for error in failure.errors(include_url=False, include_context=False)]
+
+
 def _safe_message(error: Any) -> str:
     """Return the validator's message, unless it would leak the input into logs."""
     message = one_line(str(error["msg"]))[:_MAX_REASON_LENGTH]

@@ -55,6 +55,7 @@ from actorjobs.web._live_updates import ChangeFeed
 from actorjobs.web._pages import (
     audit,
     batches,
+    edits,
     errors,
     jobs,
     limits,
@@ -102,7 +103,7 @@ PAGES: Final[Mapping[str, tuple[Handler, Sequence[str]]]] = {
     "/operations/{id}": (operations.show_operation, ["GET"]),
     "/operations/{id}/stop": (operations.stop_operation, ["POST"]),
     "/runs/{id}": (runs.show_run, ["GET"]),
-    "/runs/{id}/edit": (runs.edit_and_replay, ["GET", "POST"]),
+    "/runs/{id}/edit": (edits.edit_and_replay, ["GET", "POST"]),
     "/runs/{id}/messages": (messages.send_message, ["POST"]),
     "/runs/{id}/reveal": (runs.reveal_secrets, ["POST"]),
     "/runs/{id}/{action}": (runs.update_run, ["POST"]),

@@ -17,7 +17,6 @@ from sqlalchemy.ext.asyncio import AsyncSession
 import actorjobs as aj
 from actorjobs.web._api.endpoints import ENDPOINTS
 from actorjobs.web._app import PAGES
-from actorjobs.web._pages.forms import RAW_PAYLOAD_FIELD
 from tests.features.test_deferred_runs import leave_deferred, sweep
 from tests.features.test_tenant_isolation import collect
 from tests.web.auth.test_permissions import Users
@@ -182,9 +181,7 @@ RECOVERIES: dict[str, Operation] = {
     "Runs.replay": lambda it: it.is_replayed(it.api.runs.replay(it.given)),
     "Runs.retry": lambda it: it.is_retried(it.api.runs.retry(it.given)),
     "RunHandle.replay": lambda it: it.is_replayed(it.handle.replay()),
-    "POST /runs/{id}/edit": lambda it: it.is_replayed(
-        it.request("POST /runs/{id}/edit", {RAW_PAYLOAD_FIELD: '{"key": -1}'})
-    ),
+    "POST /runs/{id}/edit": lambda it: it.is_replayed(it.request("POST /runs/{id}/edit", {"field.key": "-1"})),
     "POST /api/v1/runs/{id}/replay": lambda it: it.is_replayed(it.request("POST /api/v1/runs/{id}/replay", {})),
     "POST /api/v1/runs/{id}/replay (edited)": lambda it: it.is_replayed(
         it.request("POST /api/v1/runs/{id}/replay", {"payload": {"key": next(_keys)}})

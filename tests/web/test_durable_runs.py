@@ -146,14 +146,14 @@ async def test_support_user_answers_an_approval_only_with_the_send_permission(us
     await support.post(f"/runs/{run.id}/messages", 403, name="approval")
 
     users.switch(role="support", permissions=["send"])
-    assert 'name="field.json.amount"' in await support.text(f"/runs/{run.id}")
-    form = await read_form(support, run) | {"field.text.signature": SIGNATURE}
-    invalid = await support.post(f"/runs/{run.id}/messages", 422, **form, **{"field.json.amount": "2.5"})
-    assert re.search(r'role="alert">[^<]*amount', invalid.text)
+    assert 'name="field.amount"' in await support.text(f"/runs/{run.id}")
+    form = await read_form(support, run) | {"field.signature": SIGNATURE}
+    invalid = await support.post(f"/runs/{run.id}/messages", 422, **form, **{"field.amount": "2.5"})
+    assert re.search(r'role="alert">Input should be a valid integer', invalid.text)
     assert 'value="2.5"' in invalid.text
     assert await support.runtime.runs.messages(run.id) == []
 
-    await support.post(f"/runs/{run.id}/messages", **form, **{"field.json.amount": "25"})
+    await support.post(f"/runs/{run.id}/messages", **form, **{"field.amount": "25"})
     await wait_until_blocked(users, run, "wait_for(approval)#2")
     text = await visible_text(support, f"/runs/{run.id}")
     assert f'approval received eve {{"amount":25,"signature":"{REDACTED}"}}' in text
@@ -169,8 +169,8 @@ async def test_outdated_form_does_not_answer_the_next_wait(users: Users) -> None
     outdated = await read_form(users.shop, run)
     await users.shop.runtime.runs.send(run.id, "approval", Approval(Amount=1))
     await wait_until_blocked(users, run, "wait_for(approval)#2")
-    await users.shop.post(f"/runs/{run.id}/messages", 409, **outdated, **{"field.json.amount": "2"})
-    await users.shop.post(f"/runs/{run.id}/messages", **await read_form(users.shop, run), **{"field.json.amount": "3"})
+    await users.shop.post(f"/runs/{run.id}/messages", 409, **outdated, **{"field.amount": "2"})
+    await users.shop.post(f"/runs/{run.id}/messages", **await read_form(users.shop, run), **{"field.amount": "3"})
     assert await run.result(timeout=60) == [1, 3]
 
 

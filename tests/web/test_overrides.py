@@ -79,7 +79,7 @@ async def test_form_of_a_failed_run_never_runs_it_again(users: Users) -> None:
     await finish(users, run.id)
 
     for action in ("replay", "edit", "edit?again=true"):
-        assert (await users.request("POST", f"{path}/{action}", {"field.text.to": "bob"})).status_code == 409
+        assert (await users.request("POST", f"{path}/{action}", {"field.to": "bob"})).status_code == 409
     await finish_all(users)
     assert sent == ["bob"]
 

@@ -84,7 +84,7 @@ async def test_run_page_offers_only_overrides_for_an_obsolete_run(users: Users, 
     await read(users, f"/runs/{failures.abandoned}/edit", 409)
     assert "obsolete" not in await read(users, f"/runs/{failures.charge}")
 
-    await users.request("POST", f"/runs/{failures.invalid}/edit", {"field.json.amount": "10"})
+    await users.request("POST", f"/runs/{failures.invalid}/edit", {"field.amount": "10"})
     assert await read_buttons(users, failures.invalid) == []
     [replay_id] = await list_requeued(users)
     await users.shop.runtime.runs.delete(replay_id)
@@ -267,7 +267,7 @@ async def test_dashboard_without_the_jobs_says_what_it_could_not_check(every_url
 
 @pytest.mark.parametrize("action", ["replay", "edit"])
 async def test_page_of_a_replay_names_a_queue_without_a_worker(users: Users, failures: Failures, action: str) -> None:
-    form = {"payload": '{"amount": 10}', "payload.amount": "10"}
+    form = {"field.amount": "10"}
     location = (await users.shop.post(f"/runs/{failures.invalid}/{action}", **form)).headers["location"]
     path, _, notes = location.removeprefix("/ops/jobs").partition("?notes=")
     assert "so its runs will wait" in await read(users, path, notes=notes)

@@ -184,25 +184,6 @@ def _truncate_run(run: Run, redactor: Redactor) -> Run:
     return replace(run, payload=payload, result=None, errors=errors, **OTHER_JSON_FIELDS)
 
 
-def restore_secrets(edited: Any, redacted: Any, original: Any) -> Any:
-    """Put the secrets back wherever an edited JSON value is still redacted."""
-    if edited == redacted or (isinstance(redacted, str) and edited == redacted.replace("\r\n", "\n")):
-        return original
-    types = {value.__class__ for value in (edited, redacted, original)}
-    if types == {dict}:
-        original_keys = dict(zip(redacted, original, strict=False))  # Keys can be redacted too.
-        restored: dict[str, Any] = {}
-        for key, item in edited.items():
-            if key in original_keys:
-                restored[original_keys[key]] = restore_secrets(item, redacted[key], original[original_keys[key]])
-            else:
-                restored[key] = item
-        return restored
-    if types == {list} and len(edited) == len(redacted):
-        return [restore_secrets(*items) for items in zip(edited, redacted, original, strict=True)]
-    return edited
-
-
 def strip_secret_defaults(schema: Any, secret_fields: frozenset[str]) -> Any:
     """Remove the defaults and examples of secret properties from a JSON Schema."""
     if isinstance(schema, list):

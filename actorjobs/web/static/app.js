@@ -158,6 +158,27 @@ document.addEventListener("keydown", (event) => {
   }
 });
 
+// --- Payload forms ---
+
+// A text field is a textarea so that it can take line breaks, but with one line it behaves like an input.
+document.addEventListener("keydown", (event) => {
+  const isOneLine = event.target.matches("[data-enter-submits]") && !event.target.value.includes("\n");
+  if (isOneLine && event.key === "Enter" && !event.shiftKey && !event.isComposing) {
+    event.preventDefault();
+    event.target.form.requestSubmit();
+  }
+});
+
+// Show the instant that a date and time stands for. Without an offset, it is in the browser's time zone.
+document.addEventListener("input", (event) => {
+  if (!event.target.matches("[data-instant]")) return;
+  const [, day, time] = event.target.value.trim().match(/^(\d{4}-\d\d-\d\d)(?:[T ](.+))?$/) ?? [];
+  const at = new Date(`${day}T${time ?? "00:00"}`);
+  const isValid = !Number.isNaN(at.getTime()) && new Date(day).toISOString().startsWith(day);
+  const text = isValid ? at.toLocaleString("en-GB", { dateStyle: "full", timeStyle: "long" }) : "";
+  event.target.closest(".entry").querySelector("[role=status]").textContent = text;
+});
+
 // --- Chart readout: the values of the minute under the pointer or selected with the arrow keys ---
 
 function showReadout(chart, at) {

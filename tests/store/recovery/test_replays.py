@@ -8,7 +8,7 @@ import pytest
 
 from actorjobs._model.callback_key import build_callback_key
 from actorjobs._model.durable import EffectKey
-from actorjobs._model.run import Accepted, Outcome, RunState
+from actorjobs._model.run import Accepted, KeyReused, Outcome, RunState
 from actorjobs._store.recovery.replays import ReplayRefused
 from actorjobs._store.store import Store
 from tests.store.conformance.support import cancel_run, claim_new_run, create_run_in, end, envelope, insert_runs
@@ -149,19 +149,18 @@ async def test_replay_of_a_failed_repeat_inherits_its_key(store: Store) -> None:
     assert await read_key(store, await replay(store, repeat)) == await read_key(store, repeat)
 
 
-async def test_spelling_out_a_default_is_no_edit(
-    stores: Stores, every_url: str, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_spelling_out_a_default_is_no_edit(stores: Stores, every_url: str) -> None:
     store = await stores.open(every_url, cipher=build_cipher(define()))
     first = await create_run_in(store, RunState.DEAD_LETTERED)
-    await replay(store, first.id, payload={"n": 1, "units": 1})
-    assert count_warnings(caplog) == 0
+    assert type(await try_replay(store, first.id, payload={"n": 1, "units": 1})) is Accepted
 
 
-async def test_failure_is_edited_once_and_keeps_the_key(store: Store, caplog: pytest.LogCaptureFixture) -> None:
+async def test_failure_is_edited_once_and_keeps_the_key(store: Store) -> None:
     failed = await create_run_in(store, RunState.DEAD_LETTERED)
-    corrected = await replay(store, failed.id, payload=OTHER)
-    assert (await read_key(store, corrected), count_warnings(caplog)) == (failed.id, 1)
+    result = await try_replay(store, failed.id, payload=OTHER)
+    assert isinstance(result, KeyReused)
+    corrected = result.run_id
+    assert await read_key(store, corrected) == failed.id
     await write_row(store, corrected, state=RunState.SUCCEEDED.value)
     error = await try_replay(store, failed.id, payload={"n": 3}, replay_force=True)
     assert f"run {corrected} has superseded it" in str(error)

@@ -231,7 +231,7 @@ async def test_unchanged_form_replays_the_same_payload(shop: Shop) -> None:
     page = await shop.text(f"/runs/{run.id}/edit", again="true")
     fields = {name: unescape(text) for name, text in re.findall(r'<textarea name="([^"]+)"[^>]*>([^<]*)<', page)}
     fields |= {name: unescape(text) for name, text in re.findall(r'<input name="(field[^"]+)" value="([^"]*)"', page)}
-    fields |= {"field.json.express": "false", "again": "true"}
+    fields |= {"field.express": "false", "again": "true"}
     form: dict[str, Any] = fields
     new = (await shop.post(f"/runs/{run.id}/edit", **form)).headers["location"].rpartition("/")[2]
     assert (await shop.runtime.runs.get(new)).payload == payload
@@ -377,18 +377,18 @@ async def test_dead_letter_is_replayed_with_a_corrected_payload(shop: Shop) -> N
     page = await shop.text(f"/runs/{run.id}/edit")
     assert "The number of the order" in page
     assert SECRET not in page
-    fields: dict[str, Any] = {"field.json.id": "four", "field.text.email": "ann@example.org", "reason": "a typo"}
-    fields |= {"field.maybe.pin": "••••••", "field.maybe.day": "2026-12-24"}
+    fields: dict[str, Any] = {"field.id": "four", "field.email": "ann@example.org", "reason": "a typo"}
+    fields |= {"field.pin": "••••••", "field.day": "2026-12-24"}
     rejected = (await shop.post(f"/runs/{run.id}/edit", 422, **fields)).text
     missing = [
         fragment
-        for fragment in ("Invalid JSON", "four", "ann@example.org", "2026-12-24", "a typo")
+        for fragment in ("valid integer", "four", "ann@example.org", "2026-12-24", "a typo")
         if fragment not in rejected
     ]
     assert missing == []
-    assert "Input should be" in (await shop.post(f"/runs/{run.id}/edit", 422, **fields | {"field.json.id": '"x"'})).text
-    new_id = (await shop.post(f"/runs/{run.id}/edit", **fields | {"field.json.id": "4"})).headers["location"]
-    new = await shop.runtime.runs.wait(new_id.rpartition("/")[2], 60)
+    assert "Input should be" in (await shop.post(f"/runs/{run.id}/edit", 422, **fields | {"field.id": '"x"'})).text
+    new_id = (await shop.post(f"/runs/{run.id}/edit", **fields | {"field.id": "4"})).headers["location"]
+    new = await shop.runtime.runs.wait(new_id.rpartition("/")[2].partition("?")[0], 60)
     assert (new.state, new.replay_of) == (aj.RunState.SUCCEEDED, run.id)
     assert (new.payload["id"], new.payload["email"], new.payload["pin"]) == (4, "ann@example.org", SECRET)
 
@@ -453,7 +453,7 @@ async def test_large_payloads_and_unusual_searches_are_fast(shop: Shop) -> None:
 async def test_double_click_does_not_replay_twice(shop: Shop) -> None:
     run = await shop.finished_run(-1)
     await shop.post(f"/runs/{run.id}/replay")
-    edit: dict[str, Any] = {"field.json.id": "1"}
+    edit: dict[str, Any] = {"field.id": "1"}
     for action in ("replay", "edit"):
         response = await shop.post(f"/runs/{run.id}/{action}", 409, **edit)
         assert "has superseded it" in response.text
@@ -553,7 +553,7 @@ async def test_queues_are_paused_resumed_and_scaled(shop: Shop) -> None:
 
 @pytest.mark.slow
 async def test_run_is_dispatched_from_the_job_form(shop: Shop) -> None:
-    fields: dict[str, Any] = {"field.json.id": "9", "field.text.email": "x"}
+    fields: dict[str, Any] = {"field.id": "9", "field.email": "x"}
     assert "id" in (await shop.post("/jobs/shop:order", 422)).text
     response = await shop.post("/jobs/shop:order", **fields)
     run = await shop.runtime.runs.wait(response.headers["location"].rpartition("/")[2], 60)

@@ -12,10 +12,10 @@ import pytest
 from pydantic import BaseModel, Field, model_validator
 
 import actorjobs as aj
+from actorjobs._admin.operators.masks import restore_secrets
 from actorjobs._codec import truncate_error
 from actorjobs._codec.redaction import REDACTED, Redactor
 from actorjobs.web import Dashboard, User
-from actorjobs.web._render.redaction import restore_secrets
 from tests.web.conftest import Order, Shop, order
 
 
@@ -141,7 +141,7 @@ async def test_every_guess_by_dispatch_is_audited(sqlite_url: str, unique: aj.Un
                 await web.post(
                     "/api/v1/runs", json={"job": "redactors:guess", "payload": {"iban": iban}}, headers=headers
                 )
-            await web.post("/jobs/redactors:guess", data={"field.text.iban": "DE4711"})
+            await web.post("/jobs/redactors:guess", data={"field.iban": "DE4711"})
         entries = (await runtime.audit.list())[::-1]
     if unique is None:
         expected = ["dispatch conflict", "dispatch duplicate", "dispatch"]
@@ -172,7 +172,7 @@ async def test_rejected_edit_is_audited_and_redacted(sqlite_url: str) -> None:
         site = httpx.ASGITransport(Dashboard(runtime, authorize=lambda _: User(name="ann")))
         async with httpx.AsyncClient(transport=site, base_url="http://test") as web:
             responses = [
-                await web.post(f"/runs/{run.id}/edit", data={"field.text.iban": REDACTED, "field.json.cents": "-1"}),
+                await web.post(f"/runs/{run.id}/edit", data={"field.iban": REDACTED, "field.cents": "-1"}),
                 await web.post(f"/api/v1/runs/{run.id}/replay", json={"payload": {"iban": REDACTED, "cents": -1}}),
             ]
         actions = [entry.action for entry in await runtime.audit.list(principal="ann")]
