@@ -28,12 +28,12 @@ from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._admin.operators.redaction import RedactorRegistry
 from actorjobs._admin.retries import including_only
 from actorjobs._jobs.own_work import marking_own_work
-from actorjobs._jobs.tenant import current_tenant, marking_anonymous
+from actorjobs._jobs.tenant import marking_anonymous
 from actorjobs._model.principal import Via, acting_as
 from actorjobs._model.run import shorten_id
 from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._support.clock import Duration, seconds
-from actorjobs.errors import ActorJobsError, InvalidOption, PolicyDenied, RunNotFound
+from actorjobs.errors import ActorJobsError, InvalidOption
 from actorjobs.web._api import endpoints as api
 from actorjobs.web._api import openapi
 from actorjobs.web._auth.permissions import (
@@ -46,11 +46,21 @@ from actorjobs.web._auth.permissions import (
     require_path,
     resolve_user,
 )
-from actorjobs.web._auth.scope import UserDenied
-from actorjobs.web._auth.sessions import SESSION_COOKIE, LoginThrottle, Sessions, is_https
+from actorjobs.web._auth.sessions import LoginThrottle, Sessions, is_https, name_cookie
 from actorjobs.web._cache import QueryCache
 from actorjobs.web._data import AppState
-from actorjobs.web._http import TooLarge, form_value, http_status, read_form, safe_redirect_path
+from actorjobs.web._forms.failures import show_failure
+from actorjobs.web._forms.fields import PageForms, renew_tokens
+from actorjobs.web._forms.submissions import submit_once
+from actorjobs.web._http import (
+    TooLarge,
+    describe_error,
+    error_title,
+    form_value,
+    http_status,
+    read_form,
+    safe_redirect_path,
+)
 from actorjobs.web._live_updates import ChangeFeed
 from actorjobs.web._pages import (
     audit,
@@ -85,13 +95,6 @@ MAX_SESSION_SECONDS: Final = 400 * 86400
 """The longest cookie lifetime that browsers accept."""
 SAFE_METHODS: Final = frozenset({"GET", "HEAD"})
 CROSS_ORIGIN_MESSAGE: Final = "Cross-origin request rejected."
-ERROR_TITLES: Final = {
-    403: "Permission denied",
-    404: "Not found",
-    409: "Conflict",
-    413: "Request too large",
-    503: "Service unavailable",
-}
 
 Handler: TypeAlias = Callable[[RequestContext], Coroutine[Any, Any, Response]]
 
@@ -220,18 +223,22 @@ class Dashboard:
         )
         routes: list[BaseRoute] = [
             Mount("/static", _StaticFiles(directory=DIRECTORY / "static")),
+            Route("/jobs/", _redirect_without_slash),  # It would otherwise match a job with an empty name.
             Route("/signin", self._sign_in, methods=["GET", "POST"]),
             Route("/signout", self._sign_out, methods=["POST"]),
             Route("/live", self._wrap_page("/live", self._stream_changes)),
         ]
-        for path, (handler, methods) in PAGES.items():
-            routes.append(Route(path, self._wrap_page(path, handler), methods=list(methods)))
+        self._pages = [
+            (Route(path, self._wrap_page(path, handler), methods=list(methods)), handler)
+            for path, (handler, methods) in PAGES.items()
+        ]
+        routes += [route for route, _ in self._pages]
         for endpoint in api.ENDPOINTS:
             routes.append(Route(api.PREFIX + endpoint.path, self._wrap_endpoint(endpoint), methods=[endpoint.method]))
         self._app = Starlette(
             routes=routes,
             exception_handlers={
-                HTTPException: _handle_routing_error,
+                HTTPException: self._handle_routing_error,
                 ClientDisconnect: _handle_disconnect,
                 ActorJobsError: _handle_authentication_error,
             },
@@ -301,25 +308,60 @@ class Dashboard:
             try:
                 require(ctx.user, "view")
                 require_path(ctx.user, path)
-                if "hx-request" in request.headers and not is_write:
-                    # Live updates are cached, because several tabs may be refreshing the same page.
-                    theme = request.cookies.get("actorjobs_theme")
-                    key = f"{ctx.user} {ctx.has_session} {request.url} {theme} {ctx.render.zone}"
-                    return await ctx.state.cache.fresh(key, partial(handler, ctx))
-                with _acting_as_user(ctx, "dashboard"):
-                    response = await handler(ctx)
                 if is_write:
-                    ctx.state.cache.invalidate_all()
-                return response
+                    return await self._submit_form(ctx, path, handler)
+                if "hx-request" in request.headers:
+                    return await _refresh_page(ctx, handler)
+                with _acting_as_user(ctx, "dashboard"):
+                    return await handler(ctx)
             except ActorJobsError as error:
                 return await ctx.render.page(
                     "error.html",
                     status=http_status(error),
-                    title=_error_title(path, error),
-                    error_message=_describe_error(error),
+                    title=error_title(path, error),
+                    error_message=describe_error(error),
                 )
 
         return respond
+
+    async def _submit_form(self, ctx: RequestContext, path: str, handler: Handler) -> Response:
+        """Run a handler once per submission, and show its form again if it fails."""
+
+        async def handle() -> Response:
+            with _acting_as_user(ctx, "dashboard"):
+                return await handler(ctx)
+
+        await ctx.form()  # A form that can't be read can't be shown again.
+        try:
+            return await submit_once(ctx, handle)
+        except ActorJobsError as error:
+            with _acting_as_user(ctx, "dashboard"):
+                return await show_failure(ctx, self._pages, path, error)
+        finally:
+            ctx.state.cache.invalidate_all()
+
+    async def _handle_routing_error(self, request: Request, error: Exception) -> Response:
+        """Respond to an unknown path or an unsupported method."""
+        assert isinstance(error, HTTPException)
+        path: str = request.scope["path"]
+        if api.PREFIX in path:
+            return api.problem_response(error.status_code, error.detail)
+        if request.method not in SAFE_METHODS or "/static/" in path:
+            return PlainTextResponse(error.detail, error.status_code, error.headers)
+        if path.endswith("/"):
+            return _redirect_without_slash(request)
+        try:
+            ctx = await self._authenticate(request, "dashboard")
+        except ActorJobsError as cause:
+            return _handle_authentication_error(request, cause)
+        if ctx is None:
+            response = self._prompt_sign_in(request)
+        else:
+            message = "The dashboard has no page at this address."
+            response = await ctx.render.page("error.html", title="Not found", error_message=message)
+        response.status_code = error.status_code
+        response.headers.update(error.headers or {})
+        return response
 
     def _wrap_endpoint(self, endpoint: openapi.Endpoint) -> Callable[[Request], Awaitable[Response]]:
         """Wrap an API handler with access checks, JSON encoding and RFC 9457 errors."""
@@ -340,7 +382,7 @@ class Dashboard:
                 with _acting_as_user(ctx, "api"):
                     return api.json_response(await endpoint.handler(ctx))
             except ActorJobsError as error:
-                return api.problem_response(http_status(error), _describe_error(error))
+                return api.problem_response(http_status(error), describe_error(error))
 
         return respond
 
@@ -358,7 +400,9 @@ class Dashboard:
             with suppress(ValueError):  # The header may be malformed.
                 next_path = safe_redirect_path(request, urlunsplit(("", "", *urlsplit(page_url)[2:])))
         next_path = next_path or f"{root}/"
+        macros = self._state.templates.get_template("macros.html")
         html = self._state.templates.get_template("signin.html").render(
+            ui=macros.make_module({"forms": PageForms(), "current_url": next_path}),
             dashboard=self._state,
             url=partial(operator.add, root),
             next_path=next_path,
@@ -387,10 +431,10 @@ class Dashboard:
         if session_id is None:
             await self._login_throttle.throttle(request, "dashboard")
             return self._prompt_sign_in(request, next_path=next_path, invalid_token=True)
-        await self._sessions.end(request)  # The request still carries the cookie of the previous session, if any.
         response = RedirectResponse(next_path, 303)
+        await self._sessions.end(request, response)  # The request carries the cookie of any previous session.
         response.set_cookie(
-            SESSION_COOKIE,
+            name_cookie(session_id),
             session_id,
             int(self._lifetime),
             path=root or "/",
@@ -403,11 +447,9 @@ class Dashboard:
     async def _sign_out(self, request: Request) -> Response:
         if not is_same_origin(request):
             return PlainTextResponse(CROSS_ORIGIN_MESSAGE, 403)
+        response = RedirectResponse(f"{request.scope.get('root_path', '')}/", 303)
         if self._sessions is not None:
-            await self._sessions.end(request)
-        root = request.scope.get("root_path", "")
-        response = RedirectResponse(f"{root}/", 303)
-        response.delete_cookie(SESSION_COOKIE, path=root or "/")
+            await self._sessions.end(request, response)
         return response
 
     async def _stream_changes(self, ctx: RequestContext) -> Response:
@@ -415,6 +457,22 @@ class Dashboard:
         headers = {"x-accel-buffering": "no"}
         events = ctx.state.change_feed.stream(restricted=not ctx.scope.is_unrestricted)
         return StreamingResponse(events, media_type="text/event-stream", headers=headers)
+
+
+async def _refresh_page(ctx: RequestContext, handler: Handler) -> Response:
+    """Render a live update. It is cached, because several tabs may be refreshing the same page."""
+    theme = ctx.request.cookies.get("actorjobs_theme")
+    key = f"{ctx.user} {ctx.has_session} {ctx.request.url} {theme} {ctx.render.zone}"
+    response = await ctx.state.cache.fresh(key, partial(handler, ctx))
+    if not isinstance(response, HTMLResponse):
+        return response
+    return HTMLResponse(renew_tokens(bytes(response.body).decode()), response.status_code)
+
+
+def _redirect_without_slash(request: Request) -> Response:
+    """Remove a trailing slash with a relative URL, which works behind any proxy."""
+    segment = quote(request.scope["path"].split("/")[-2])
+    return RedirectResponse(urlunsplit(("", "", f"../{segment}", request.url.query, "")), 307)
 
 
 def _fix_litestar_scope(scope: Scope) -> Scope:
@@ -434,28 +492,6 @@ def _acting_as_user(ctx: RequestContext, via: Via) -> Generator[None]:
     """Attribute the changes in a block to the user, and keep retries within the user's scope."""
     with acting_as(ctx.user.name, via=via), including_only(ctx.scope.contains):
         yield
-
-
-def _describe_error(error: ActorJobsError) -> str:
-    """Return the error's message, with the remedy if the policy has confined the request to its tenant."""
-    if isinstance(error, PolicyDenied) and not isinstance(error, UserDenied) and current_tenant() is not None:
-        return f"{error} To manage all tenants, mount the dashboard outside the tenant middleware."
-    return str(error)
-
-
-def _error_title(path: str, error: ActorJobsError) -> str:
-    # Other routes raise RunNotFound for batches, error groups and operations.
-    if isinstance(error, RunNotFound) and path.startswith("/runs/"):
-        return "Run not found"
-    return ERROR_TITLES.get(http_status(error), "Invalid request")
-
-
-def _handle_routing_error(request: Request, error: Exception) -> Response:
-    """Respond to an unknown path or an unsupported method."""
-    assert isinstance(error, HTTPException)
-    if api.PREFIX in request.url.path:
-        return api.problem_response(error.status_code, error.detail)
-    return PlainTextResponse(error.detail, error.status_code, error.headers)
 
 
 def _handle_authentication_error(request: Request, error: Exception) -> Response:

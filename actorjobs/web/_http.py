@@ -1,4 +1,4 @@
-"""Parse request bodies and forms, and map errors to HTTP statuses."""
+"""Parse request bodies and forms, and map errors to HTTP statuses and messages."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from urllib.parse import parse_qs
 
 from starlette.requests import Request
 
+from actorjobs._jobs.tenant import current_tenant
 from actorjobs.errors import (
     ActorJobsError,
     DuplicateRun,
@@ -23,6 +24,7 @@ from actorjobs.errors import (
     UnknownQueue,
     UnknownSchedule,
 )
+from actorjobs.web._auth.scope import UserDenied
 
 MAX_BODY_BYTES: Final = 2_000_000
 MAX_FORM_FIELDS: Final = 2000
@@ -47,11 +49,33 @@ ERROR_STATUSES: Final[Mapping[type[ActorJobsError], int]] = {
     NoRuntime: 503,
 }
 """The HTTP status per error class. Any other error is a client error (422)."""
+ERROR_TITLES: Final = {
+    403: "Permission denied",
+    404: "Not found",
+    409: "Conflict",
+    413: "Request too large",
+    503: "Service unavailable",
+}
 
 
 def http_status(error: ActorJobsError) -> int:
     """Return the HTTP status for an error."""
     return next((status for error_class, status in ERROR_STATUSES.items() if isinstance(error, error_class)), 422)
+
+
+def describe_error(error: ActorJobsError) -> str:
+    """Return the error's message, with the remedy if the policy has confined the request to its tenant."""
+    if isinstance(error, PolicyDenied) and not isinstance(error, UserDenied) and current_tenant() is not None:
+        return f"{error} To manage all tenants, mount the dashboard outside the tenant middleware."
+    return str(error)
+
+
+def error_title(path: str, error: ActorJobsError) -> str:
+    """Return the title of the error page of a route."""
+    # Other routes raise RunNotFound for batches, error groups and operations.
+    if isinstance(error, RunNotFound) and path.startswith("/runs/"):
+        return "Run not found"
+    return ERROR_TITLES.get(http_status(error), "Invalid request")
 
 
 def safe_redirect_path(request: Request, path: str | None) -> str | None:
@@ -109,7 +133,9 @@ def parse_int(text: str) -> int:
     Raises:
         InvalidOption: The text is not such an integer, or is too long.
     """
-    if not (text.isascii() and text.isdigit() and len(text) <= MAX_DIGITS):
+    if not (text.isascii() and text.isdigit()):
+        raise InvalidOption(f"Expected a non-negative integer, such as 5, got {text[:20]!r}.")
+    if len(text) > MAX_DIGITS:
         raise InvalidOption(f"Expected a non-negative integer of at most {MAX_DIGITS} digits, got {text[:20]!r}.")
     return int(text)
 

@@ -8,6 +8,7 @@ from starlette.requests import Request
 
 from actorjobs.web._auth.permissions import User, get_scope
 from actorjobs.web._data import AppState, Queries
+from actorjobs.web._forms.fields import PageForms
 from actorjobs.web._http import read_form
 from actorjobs.web._render.redaction import UserRedactor
 from actorjobs.web._render.responses import Renderer
@@ -17,10 +18,19 @@ from actorjobs.web._search import RunSearch
 class RequestContext:
     """An authenticated request, with helpers that are bound to its user.
 
-    `has_session` is true if the user signed in to the dashboard and can sign out.
+    `has_session` is true if the user signed in to the dashboard and can sign out. `forms`
+    has the failed form, if the page is rendered to show it again.
     """
 
-    def __init__(self, *, state: AppState, request: Request, user: User, has_session: bool = False) -> None:
+    def __init__(
+        self,
+        *,
+        state: AppState,
+        request: Request,
+        user: User,
+        has_session: bool = False,
+        forms: PageForms | None = None,
+    ) -> None:
         self.state = state
         self.runtime = state.runtime
         self.request = request
@@ -30,7 +40,8 @@ class RequestContext:
         self.data = Queries(state.runtime, state.cache, self.scope)
         self.redactor = UserRedactor(state, self.data, user)
         self.search = RunSearch(state, self.data, self.redactor, user)
-        self.render = Renderer(state, request, self.data, user, has_session=has_session)
+        self.render = Renderer(state, request, self.data, user, has_session=has_session, forms=forms or PageForms())
+        self._form: Mapping[str, Sequence[str]] | None = None
 
     def query(self, name: str, default: str = "") -> str:
         """Return a query parameter."""
@@ -41,5 +52,7 @@ class RequestContext:
         return {name: self.request.query_params.getlist(name) for name in self.request.query_params}
 
     async def form(self) -> Mapping[str, Sequence[str]]:
-        """Parse the form in the request body."""
-        return await read_form(self.request)
+        """Return the form in the request body, which is read only once."""
+        if self._form is None:
+            self._form = await read_form(self.request)
+        return self._form

@@ -10,9 +10,10 @@ import time
 from collections import Counter
 from datetime import timedelta
 from hashlib import sha256
-from typing import Final
+from typing import Final, NamedTuple
 
 from starlette.requests import Request
+from starlette.responses import Response
 
 from actorjobs._model.principal import Via, acting_as
 from actorjobs._runtime.internals import get_store
@@ -23,7 +24,8 @@ from actorjobs.web._auth.permissions import Tokens, User, token_mac
 
 logger = logging.getLogger("actorjobs.dashboard")
 
-SESSION_COOKIE: Final = "actorjobs_session"
+MAX_COOKIES: Final = 20
+"""The maximum number of session cookies that a browser keeps for the dashboards of a host."""
 INITIAL_DELAY_SECONDS: Final = 0.1
 MAX_DELAY_SECONDS: Final = 5.0
 WINDOW_SECONDS: Final = 3600.0
@@ -31,7 +33,14 @@ WINDOW_SECONDS: Final = 3600.0
 MAX_TRACKED_CLIENTS: Final = 1000
 MAX_DELAYED_REQUESTS: Final = 100
 MAX_AUDIT_ENTRIES: Final = 100
+_COOKIE_NAME = re.compile("actorjobs_session_[0-9a-f]{8}")
 _FORWARDED_HTTPS = re.compile(r'proto="?https', re.IGNORECASE)
+
+
+class _Session(NamedTuple):
+    cookie: str
+    digest: str
+    user: User
 
 
 class Sessions:
@@ -62,18 +71,47 @@ class Sessions:
 
     async def get_user(self, request: Request) -> User | None:
         """Return the user of the request's session, with the token's current permissions."""
-        session_id = request.cookies.get(SESSION_COOKIE)
-        session = await get_store(self._runtime).sessions.find(_digest(session_id)) if session_id else None
-        return self._tokens._verify_mac(session_id, session[1]) if session_id and session else None  # pyright: ignore[reportPrivateUsage]
+        sessions = await self._find(request)
+        return sessions[0].user if sessions else None
 
-    async def end(self, request: Request) -> None:
-        """End the session of this request, if it has one."""
-        digest = _digest(request.cookies.get(SESSION_COOKIE, ""))
-        session = await get_store(self._runtime).sessions.find(digest)
-        if session:
-            await get_store(self._runtime).sessions.end(digest)
-            with acting_as(session[0] or "unknown", via="dashboard"):
+    async def end(self, request: Request, response: Response) -> None:
+        """End the request's sessions with this dashboard, and delete their cookies.
+
+        The oldest cookies of other sessions are deleted too, if there are too many.
+        """
+        stale = _list_cookies(request)[MAX_COOKIES - 1 :]
+        for session in await self._find(request):
+            stale.append(session.cookie)
+            await get_store(self._runtime).sessions.end(session.digest)
+            with acting_as(session.user.name, via="dashboard"):
                 await get_admin(self._runtime).audit_writer.record_done("sign out", f"from {client_address(request)}")
+        for cookie in stale:
+            response.delete_cookie(cookie, path=request.scope.get("root_path", "") or "/")
+
+    async def _find(self, request: Request) -> list[_Session]:
+        """Return the request's sessions that belong to this dashboard's store and tokens."""
+        sessions: list[_Session] = []
+        for cookie in _list_cookies(request)[:MAX_COOKIES]:
+            session_id = request.cookies[cookie]
+            stored = await get_store(self._runtime).sessions.find(_digest(session_id))
+            user = self._tokens._verify_mac(session_id, stored[1]) if stored else None  # pyright: ignore[reportPrivateUsage]
+            if user is not None:
+                sessions.append(_Session(cookie, _digest(session_id), user))
+        return sessions
+
+
+def name_cookie(session_id: str) -> str:
+    """Return the name of a session's cookie.
+
+    Browsers share cookies between the ports of a host, so with a fixed name, a sign-in
+    would replace the session of another dashboard.
+    """
+    return f"actorjobs_session_{_digest(session_id)[:8]}"
+
+
+def _list_cookies(request: Request) -> list[str]:
+    """Return the names of the session cookies, newest first. Browsers send the oldest first."""
+    return [name for name in reversed(request.cookies) if _COOKIE_NAME.fullmatch(name)]
 
 
 class LoginThrottle:

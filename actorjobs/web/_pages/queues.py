@@ -6,7 +6,8 @@ from starlette.responses import Response
 
 from actorjobs.errors import InvalidOption
 from actorjobs.web._auth.permissions import require
-from actorjobs.web._http import form_value, parse_int
+from actorjobs.web._forms.fields import FieldReader, attributed_to
+from actorjobs.web._http import form_value
 from actorjobs.web._pages.overview import build_queue_rows
 from actorjobs.web._request import RequestContext
 
@@ -40,8 +41,10 @@ async def update_queue(ctx: RequestContext) -> Response:
     elif action == "resume":
         await queues.resume(name)
     elif action == "scale":
-        concurrency = form_value(form, "concurrency")
-        await queues.scale(name, None if concurrency is None else parse_int(concurrency))
+        with FieldReader(form) as fields:
+            concurrency = fields.integer("concurrency")
+        with attributed_to("concurrency"):
+            await queues.scale(name, concurrency)
     else:
         raise InvalidOption(f"Unknown queue action {action!r}. Expected 'pause', 'resume' or 'scale'.")
     return ctx.render.redirect_back(form, "/queues")

@@ -12,23 +12,30 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from actorjobs.web._auth.permissions import SAME_SITE_COOKIE, User, get_scope
 from actorjobs.web._data import AppState, Queries
+from actorjobs.web._forms.fields import PageForms
 from actorjobs.web._http import form_value, safe_redirect_path
 from actorjobs.web._render.formatting import format_clock, parse_time_zone
 from actorjobs.web._render.navigation import build_menu, load_badges
 
 FORM_TEMPLATES: Final = frozenset({"edit.html", "bulk.html", "job.html", "secrets.html"})
 """Pages with forms, which live updates must not replace."""
+REPEAT_COOKIE: Final = "actorjobs_repeat"
+"""A cookie that makes the next page say that a submission was a repeat."""
+REPEAT_COOKIE_SECONDS: Final = 10
 
 
 class Renderer:
     """A builder for one request's response, in the browser's time zone and theme."""
 
-    def __init__(self, state: AppState, request: Request, data: Queries, user: User, *, has_session: bool) -> None:
+    def __init__(
+        self, state: AppState, request: Request, data: Queries, user: User, *, has_session: bool, forms: PageForms
+    ) -> None:
         self._state = state
         self._request = request
         self._data = data
         self._user = user
         self._has_session = has_session
+        self._forms = forms
 
     @property
     def zone(self) -> tzinfo:
@@ -53,6 +60,12 @@ class Renderer:
         """Redirect to the page in the form's `back` field, or else to `path`."""
         return RedirectResponse(safe_redirect_path(self._request, form_value(form, "back")) or self.url(path), 303)
 
+    def redirect_repeat(self, location: str) -> Response:
+        """Redirect a repeated submission to the first result, with a notice."""
+        response = RedirectResponse(location, 303)
+        response.set_cookie(REPEAT_COOKIE, "1", REPEAT_COOKIE_SECONDS, httponly=True, samesite="strict")
+        return response
+
     async def page(self, template: str, *, status: int | None = None, **context: Any) -> Response:
         """Render a template with the variables that all pages share.
 
@@ -67,6 +80,7 @@ class Renderer:
         theme = self._request.cookies.get("actorjobs_theme")
         if theme not in ("light", "dark"):
             theme = None
+        is_repeat = REPEAT_COOKIE in self._request.cookies and "hx-request" not in self._request.headers
         variables: dict[str, Any] = {
             "has_session": self._has_session,
             "dashboard": self._state,
@@ -78,7 +92,9 @@ class Renderer:
             "now": await self._data.now(),
             "zone": self.zone,
             "theme": theme,
-            "is_live": status == 200 and template not in FORM_TEMPLATES,
+            "is_live": status == 200 and template not in FORM_TEMPLATES and self._forms.failed is None,
+            "is_repeat": is_repeat,
+            "forms": self._forms,
             "menu": build_menu(self._user),
             "badges": await load_badges(self._user, self._data),
             "q": "",
@@ -87,6 +103,8 @@ class Renderer:
         # Imported macros cannot see a template's variables, so the module is built per request.
         macros: Any = self._state.templates.get_template("macros.html").make_module(variables)
         response = HTMLResponse(self._state.templates.get_template(template).render(variables, ui=macros), status)
+        if is_repeat:
+            response.delete_cookie(REPEAT_COOKIE)
         if SAME_SITE_COOKIE not in self._request.cookies:
             root = self._request.scope.get("root_path", "") or "/"
             response.set_cookie(SAME_SITE_COOKIE, "1", path=root, httponly=True, samesite="strict")
