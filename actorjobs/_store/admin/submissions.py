@@ -16,7 +16,7 @@ MAX_PURGED: Final = 100
 
 
 class SubmissionStore(Repository):
-    """The submission repository (`store.submissions`). A digest covers its namespace."""
+    """The submission repository (`store.submissions`). Digests are unique across namespaces."""
 
     @writes
     def claim(self, connection: Connection, digest: str) -> tuple[bool, str | None]:

@@ -71,7 +71,7 @@ async def submit_once(ctx: RequestContext, handle: Callable[[], Awaitable[Respon
     form = await ctx.form()
     if form_value(form, TOKEN_FIELD) is None:
         return await handle()
-    identity = [get_store(ctx.runtime).namespace, ctx.user.name, ctx.request.url.path, sorted(form.items())]
+    identity = [ctx.user.name, ctx.request.url.path, sorted(form.items())]
     digest = sha256(ascii(identity).encode()).hexdigest()
     # A double click aborts the first request, and some servers then cancel its task. The handler
     # must still finish and settle its claim, because the second request is waiting for the result.
