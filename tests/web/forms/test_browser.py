@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 import uvicorn
+from starlette.requests import Request
 
 import actorjobs as aj
 from actorjobs._store.admin.submissions import SubmissionStore
@@ -19,7 +20,7 @@ from tests.web.conftest import Order, approve, order
 from tests.web.test_browser import expect
 
 if TYPE_CHECKING:
-    from playwright.async_api import Browser, Locator, Page, Route
+    from playwright.async_api import Browser, Locator, Page
 
 pytestmark = pytest.mark.long
 
@@ -31,8 +32,18 @@ async def runtime(make_runtime: MakeRuntime) -> AsyncGenerator[aj.Runtime]:
 
 
 @pytest.fixture
-async def site(runtime: aj.Runtime) -> AsyncGenerator[str]:
-    dashboard = Dashboard(runtime, authorize=lambda _request: User(name="ann", role="operator"))
+def claims() -> list[object]:
+    """Return the claims of a double click. A request for `/arrived` waits for the first."""
+    return []
+
+
+@pytest.fixture
+async def site(runtime: aj.Runtime, claims: list[object]) -> AsyncGenerator[str]:
+    async def authorize(request: Request) -> User:
+        await until(lambda: claims or request.url.path != "/arrived")
+        return User(name="ann", role="operator")
+
+    dashboard = Dashboard(runtime, authorize=authorize)
     server = uvicorn.Server(uvicorn.Config(dashboard, port=0, log_level="error", lifespan="off"))
     serving = asyncio.create_task(server.serve())
     await until(lambda: server.started)
@@ -49,37 +60,32 @@ async def page(browser: Browser, site: str) -> AsyncGenerator[Page]:
         yield await context.new_page()
 
 
-async def double_click(page: Page, button: Locator) -> None:
+async def double_click(button: Locator, claims: list[object]) -> None:
     """Click a button again after the first request has arrived, but before it is answered."""
     claim = SubmissionStore.claim
-    requests: list[object] = []
+    page = button.page
 
     async def claim_when_both_arrived(*arguments: Any) -> tuple[bool, str | None]:
-        requests.append(arguments)
-        await until(lambda: len(requests) > 1)
+        claims.append(arguments)
+        await until(lambda: len(claims) > 1)
         return await claim(*arguments)
 
-    async def answer_when_first_arrived(route: Route) -> None:
-        await until(lambda: requests)
-        await route.fulfill()
-
-    # Playwright sends no input during a navigation, so the page does the clicking.
-    await page.route("**/arrived", answer_when_first_arrived)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(SubmissionStore, "claim", claim_when_both_arrived)
         async with page.expect_navigation(url=re.compile(r"/runs/[\w-]+(\?.*)?$")):
+            # Playwright can't wait between two clicks during a navigation, so the page does.
             await button.evaluate("button => { fetch('/arrived').then(() => button.click()); button.click(); }")
     await expect(page.get_by_role("heading", level=1)).to_contain_text("shop:")
 
 
-async def test_double_click_on_dispatch(page: Page, runtime: aj.Runtime) -> None:
+async def test_double_click_on_dispatch(page: Page, runtime: aj.Runtime, claims: list[object]) -> None:
     await page.goto("/jobs/shop:order")
     await page.get_by_role("textbox", name=re.compile("^id")).fill("5")
-    await double_click(page, page.get_by_role("button", name="Dispatch"))
+    await double_click(page.get_by_role("button", name="Dispatch"), claims)
     assert len(await runtime.runs.list()) == 1
 
 
-async def test_double_click_on_run_now(page: Page, runtime: aj.Runtime) -> None:
+async def test_double_click_on_run_now(page: Page, runtime: aj.Runtime, claims: list[object]) -> None:
     await runtime.schedules.put(aj.Schedule("yearly", job=order, payload=Order(id=1), cron="0 0 1 1 *"))
     await page.goto("/schedules")
     token = page.locator("#run-yearly [name=_submission]")
@@ -89,25 +95,25 @@ async def test_double_click_on_run_now(page: Page, runtime: aj.Runtime) -> None:
     await expect(page.get_by_role("heading", level=1)).to_contain_text("1 of 1", timeout=1000 * TIMEOUT_SECONDS)
     assert await token.input_value() == before
     await page.get_by_role("button", name="Run yearly now").click()
-    await double_click(page, page.get_by_role("button", name="Run now"))
+    await double_click(page.get_by_role("button", name="Run now"), claims)
     assert len(await runtime.runs.list()) == 1
 
 
-async def test_double_click_on_send(page: Page, runtime: aj.Runtime) -> None:
+async def test_double_click_on_send(page: Page, runtime: aj.Runtime, claims: list[object]) -> None:
     handle = await runtime.dispatch(approve)
     await page.goto(f"/runs/{handle.id}")
     await page.get_by_role("button", name='Send "approval"').click()
     await page.get_by_role("dialog").get_by_role("textbox").fill("true")
-    await double_click(page, page.get_by_role("button", name="Send", exact=True))
+    await double_click(page.get_by_role("button", name="Send", exact=True), claims)
     assert len(await runtime.runs.messages(handle.id)) == 1
 
 
-async def test_double_click_on_edit_and_replay(page: Page, runtime: aj.Runtime) -> None:
+async def test_double_click_on_edit_and_replay(page: Page, runtime: aj.Runtime, claims: list[object]) -> None:
     handle = await runtime.dispatch(order, Order(id=-1))
     await runtime.runs.wait(handle.id, TIMEOUT_SECONDS)
     await page.goto(f"/runs/{handle.id}/edit")
     await page.get_by_role("textbox", name=re.compile("^id")).fill("5")
-    await double_click(page, page.get_by_role("button", name="Replay"))
+    await double_click(page.get_by_role("button", name="Replay"), claims)
     assert len(await runtime.runs.list()) == 2
 
 

@@ -62,6 +62,13 @@ async def test_error_from_below_keeps_the_dialog_open(shop: Shop) -> None:
     assert page.text.count('role="alert"') == 1
 
 
+async def test_checkbox_stays_checked(shop: Shop) -> None:
+    await shop.runtime.dispatch(order, Order(id=1), delay=3600)
+    form = find_form(await shop.browser.get("/ops/jobs/runs/bulk?action=cancel&scope=all"), "confirm")
+    page = await form.submit(shop.browser, everything="true", rate="fast")
+    assert ("everything" in form.values, "everything" in find_form(page, "confirm").values) == (False, True)
+
+
 async def test_form_that_no_longer_applies_gets_an_error_page(shop: Shop) -> None:
     handle = await shop.runtime.dispatch(order, Order(id=1), delay=3600)
     form = find_form(await shop.browser.get(f"/ops/jobs/runs/{handle.id}"), "do-reschedule")
