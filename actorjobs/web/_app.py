@@ -50,7 +50,6 @@ from actorjobs.web._auth.sessions import LoginThrottle, Sessions, is_https, name
 from actorjobs.web._cache import QueryCache
 from actorjobs.web._data import AppState
 from actorjobs.web._forms.failures import show_failure
-from actorjobs.web._forms.fields import PageForms, renew_tokens
 from actorjobs.web._forms.submissions import submit_once
 from actorjobs.web._http import (
     TooLarge,
@@ -78,6 +77,7 @@ from actorjobs.web._pages import (
     workers,
 )
 from actorjobs.web._render import formatting
+from actorjobs.web._render.form_state import PageForms, renew_tokens
 from actorjobs.web._request import RequestContext
 from actorjobs.web._search import format_term
 

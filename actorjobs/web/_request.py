@@ -8,8 +8,8 @@ from starlette.requests import Request
 
 from actorjobs.web._auth.permissions import User, get_scope
 from actorjobs.web._data import AppState, Queries
-from actorjobs.web._forms.fields import PageForms
 from actorjobs.web._http import read_form
+from actorjobs.web._render.form_state import PageForms
 from actorjobs.web._render.redaction import UserRedactor
 from actorjobs.web._render.responses import Renderer
 from actorjobs.web._search import RunSearch

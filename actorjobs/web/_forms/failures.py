@@ -13,9 +13,10 @@ from starlette.routing import Match, Route
 
 from actorjobs.errors import ActorJobsError
 from actorjobs.web._auth.permissions import require_path
-from actorjobs.web._forms.fields import ID_FIELD, TOKEN_FIELD, FormState, InvalidFields, PageForms, new_token
+from actorjobs.web._forms.fields import InvalidFields
 from actorjobs.web._forms.submissions import UNKNOWN_MESSAGE, may_have_acted
 from actorjobs.web._http import describe_error, error_title, form_value, http_status, safe_redirect_path
+from actorjobs.web._render.form_state import ID_FIELD, TOKEN_FIELD, FormState, PageForms, new_token
 from actorjobs.web._request import RequestContext
 
 Pages: TypeAlias = Sequence[tuple[Route, Callable[[RequestContext], Awaitable[Response]]]]

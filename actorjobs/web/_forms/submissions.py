@@ -29,8 +29,8 @@ from starlette.responses import Response
 from actorjobs._runtime.internals import get_store
 from actorjobs._tasks import start_task
 from actorjobs.errors import ActorJobsError, RunStateConflict, StoreUnavailable
-from actorjobs.web._forms.fields import TOKEN_FIELD
 from actorjobs.web._http import form_value
+from actorjobs.web._render.form_state import TOKEN_FIELD
 from actorjobs.web._request import RequestContext
 
 T = TypeVar("T")
@@ -42,7 +42,7 @@ UNKNOWN: Final = ""
 UNKNOWN_MESSAGE: Final = "The change may have been applied. Check that before you submit the form again."
 POLL_SECONDS: Final = 0.1
 MAX_WAIT_SECONDS: Final = 30.0
-"""How long a repeat waits for the result of the first request."""
+"""The time that a repeat waits for the result of the first request."""
 RETRY_SECONDS: Final = 1.0
 MAX_RETRIES: Final = 600
 

@@ -12,8 +12,8 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from actorjobs.web._auth.permissions import SAME_SITE_COOKIE, User, get_scope
 from actorjobs.web._data import AppState, Queries
-from actorjobs.web._forms.fields import PageForms
 from actorjobs.web._http import form_value, safe_redirect_path
+from actorjobs.web._render.form_state import PageForms
 from actorjobs.web._render.formatting import format_clock, parse_time_zone
 from actorjobs.web._render.navigation import build_menu, load_badges
 

@@ -64,6 +64,8 @@ async def double_click(button: Locator, claims: list[object]) -> None:
     """Click a button again after the first request has arrived, but before it is answered."""
     claim = SubmissionStore.claim
     page = button.page
+    loaded = asyncio.Event()
+    page.once("load", lambda _page: loaded.set())
 
     async def claim_when_both_arrived(*arguments: Any) -> tuple[bool, str | None]:
         claims.append(arguments)
@@ -72,9 +74,10 @@ async def double_click(button: Locator, claims: list[object]) -> None:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(SubmissionStore, "claim", claim_when_both_arrived)
-        async with page.expect_navigation(url=re.compile(r"/runs/[\w-]+(\?.*)?$")):
-            # Playwright can't wait between two clicks during a navigation, so the page does.
-            await button.evaluate("button => { fetch('/arrived').then(() => button.click()); button.click(); }")
+        # Playwright can't wait between two clicks during a navigation, so the page does.
+        await button.evaluate("button => { fetch('/arrived').then(() => button.click()); button.click(); }")
+        await loaded.wait()
+    await expect(page).to_have_url(re.compile(r"/runs/[\w-]+(\?.*)?$"))
     await expect(page.get_by_role("heading", level=1)).to_contain_text("shop:")
 
 
