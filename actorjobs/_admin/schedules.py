@@ -18,7 +18,7 @@ from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._store.reports import ScheduleInfo
 from actorjobs._store.schedules import Declaration, build_declaration
 from actorjobs._worker.scheduler import report_missed_ticks
-from actorjobs.errors import InvalidOption
+from actorjobs.errors import InvalidOption, StoreUnavailable
 
 logger = logging.getLogger("actorjobs.schedules")
 
@@ -225,6 +225,8 @@ class Schedules:
             UnknownSchedule: The schedule does not exist.
             PolicyDenied: The policy denies the `read` action on the schedule, or the
                 `enqueue` action.
+            StoreUnavailable: The database is unavailable. If `may_have_committed` is set,
+                the run may exist.
         """
         name = check_string(name, "name")
         schedule = await self._store.schedules.get(name)
@@ -237,5 +239,9 @@ class Schedules:
         await self._audit.record_done(
             "run now", f"schedule {name}, as run {accepted.run_id}", runs=1, tenant=envelope.tenant
         )
-        await self._store.schedules.record_run(name, accepted.run_id, authorized=schedule)
+        try:
+            await self._store.schedules.record_run(name, accepted.run_id, authorized=schedule)
+        except StoreUnavailable as error:
+            error.may_have_committed = True  # The run exists.
+            raise
         return self._runs.handle(accepted.run_id, envelope.job)

@@ -6,7 +6,8 @@ from starlette.responses import Response
 
 from actorjobs._store.reports import LimitUsage
 from actorjobs.web._auth.permissions import require
-from actorjobs.web._http import form_value, parse_int, parse_seconds
+from actorjobs.web._forms.fields import FieldReader
+from actorjobs.web._http import form_value
 from actorjobs.web._request import RequestContext
 
 
@@ -30,13 +31,16 @@ async def set_limit(
 async def update_limit(ctx: RequestContext) -> Response:
     """Apply the limit form. Blank fields are treated as not set."""
     form = await ctx.form()
-    concurrency, rate, per = (form_value(form, name) for name in ("concurrency", "rate", "per"))
+    with FieldReader(form) as fields:
+        concurrency = fields.integer("concurrency")
+        rate = fields.integer("rate")
+        per = fields.seconds("per")
     await set_limit(
         ctx,
         form_value(form, "key") or "",
-        concurrency=None if concurrency is None else parse_int(concurrency),
-        rate=None if rate is None else parse_int(rate),
-        per=None if per is None else parse_seconds(per),
+        concurrency=concurrency,
+        rate=rate,
+        per=per,
         reason=form_value(form, "reason"),
     )
     return ctx.render.redirect("/limits")

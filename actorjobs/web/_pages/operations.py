@@ -15,6 +15,7 @@ from actorjobs._runtime.runtime import get_admin
 from actorjobs.errors import InvalidOption
 from actorjobs.web import _actions as actions
 from actorjobs.web._actions import BulkAction
+from actorjobs.web._forms.fields import FieldReader
 from actorjobs.web._http import form_value, parse_int
 from actorjobs.web._request import RequestContext
 from actorjobs.web._search import get_term
@@ -28,7 +29,9 @@ async def confirm_or_start_operation(ctx: RequestContext) -> Response:
     action = await _parse_action(ctx, form)
     at = form_value(form, "at")
     if ctx.request.method == "POST":
-        rate = parse_rate(form_value(form, "rate"))
+        with FieldReader(form) as fields:
+            rate = fields.read("rate", parse_rate)
+            fields.read("at", actions.parse_run_at)
         operation_id = await actions.start_operation(ctx, action, reason=form_value(form, "reason"), at=at, rate=rate)
         return ctx.render.redirect(f"/operations/{operation_id}")
     preview = await actions.preview_operation(ctx, action)

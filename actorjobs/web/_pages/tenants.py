@@ -13,7 +13,8 @@ from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._runtime.runtime import get_admin
 from actorjobs.errors import InvalidOption
 from actorjobs.web._auth.permissions import require, require_path
-from actorjobs.web._http import form_value, parse_int, parse_seconds
+from actorjobs.web._forms.fields import FieldReader
+from actorjobs.web._http import form_value, parse_int
 from actorjobs.web._request import RequestContext
 
 ACTIONS: Final = ("pause", "resume", "cap", "uncap")
@@ -54,13 +55,16 @@ async def update_tenant(ctx: RequestContext) -> Response:
 
 async def _set_cap(ctx: RequestContext, key: str, form: Mapping[str, Sequence[str]]) -> None:
     """Apply the cap form. A blank field keeps its current value."""
-    concurrency, rate, per = (form_value(form, name) for name in ("concurrency", "rate", "per"))
+    with FieldReader(form) as fields:
+        concurrency = fields.integer("concurrency")
+        rate = fields.integer("rate")
+        per = fields.seconds("per")
     if concurrency is None and rate is None and per is None:
         return
     await ctx.runtime.limits.set(
         key,
-        concurrency=None if concurrency is None else parse_int(concurrency),
-        rate=None if rate is None else parse_int(rate),
-        per=None if per is None else parse_seconds(per),
+        concurrency=concurrency,
+        rate=rate,
+        per=per,
         reason=form_value(form, "reason") or await get_admin(ctx.runtime).tenants.find_reason(key),
     )

@@ -722,7 +722,7 @@ async def test_redaction_notice_is_not_used_as_a_summary(shop: Shop) -> None:
 
 @pytest.mark.slow
 async def test_slashes_cause_no_redirect_that_a_proxy_would_rewrite(shop: Shop) -> None:
-    await shop.text("/runs/", 404)
+    assert (await shop.browser.get("/ops/jobs/runs/?q=a")).headers["location"] == "../runs?q=a"
     site = httpx.ASGITransport(Dashboard(shop.runtime, authorize=local_user), root_path="/ops/jobs")
     async with httpx.AsyncClient(transport=site) as browser:
         assert (await browser.get("http://localhost/ops/jobs")).status_code == 200
