@@ -10,6 +10,7 @@ from actorjobs._model.principal import Via
 from actorjobs.web._auth.permissions import User, get_scope
 from actorjobs.web._data import AppState, Queries
 from actorjobs.web._http import read_form
+from actorjobs.web._render.form_state import PageForms
 from actorjobs.web._render.redaction import UserRedactor
 from actorjobs.web._render.responses import Renderer
 from actorjobs.web._search import RunSearch
@@ -18,11 +19,21 @@ from actorjobs.web._search import RunSearch
 class RequestContext:
     """An authenticated request, with helpers that are bound to its user.
 
-    `has_session` is true if the user signed in to the dashboard and can sign out. `zone`
-    is the time zone of typed times, or `None` for the API, which ignores the browser's.
+    `has_session` is true if the user signed in to the dashboard and can sign out. `forms`
+    has the failed form, if the page is rendered to show it again. `zone` is the time zone
+    of typed times, or `None` for the API, which ignores the browser's.
     """
 
-    def __init__(self, *, state: AppState, request: Request, user: User, via: Via, has_session: bool = False) -> None:
+    def __init__(
+        self,
+        *,
+        state: AppState,
+        request: Request,
+        user: User,
+        via: Via,
+        has_session: bool = False,
+        forms: PageForms | None = None,
+    ) -> None:
         self.state = state
         self.runtime = state.runtime
         self.request = request
@@ -31,9 +42,10 @@ class RequestContext:
         self.has_session = has_session
         self.data = Queries(state.runtime, state.cache, self.scope)
         self.redactor = UserRedactor(state, self.data, user)
-        self.render = Renderer(state, request, self.data, user, has_session=has_session)
+        self.render = Renderer(state, request, self.data, user, has_session=has_session, forms=forms or PageForms())
         self.zone = None if via == "api" else self.render.zone
         self.search = RunSearch(state, self.data, self.redactor, user, self.zone)
+        self._form: Mapping[str, Sequence[str]] | None = None
 
     def query(self, name: str, default: str = "") -> str:
         """Return a query parameter."""
@@ -44,5 +56,7 @@ class RequestContext:
         return {name: self.request.query_params.getlist(name) for name in self.request.query_params}
 
     async def form(self) -> Mapping[str, Sequence[str]]:
-        """Parse the form in the request body."""
-        return await read_form(self.request)
+        """Return the form in the request body, which is read only once."""
+        if self._form is None:
+            self._form = await read_form(self.request)
+        return self._form

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Final
 from urllib.parse import urlencode
 
@@ -19,6 +20,7 @@ from actorjobs._store.search.terms import parse_terms
 from actorjobs.errors import InvalidOption
 from actorjobs.web import _actions as actions
 from actorjobs.web._actions import BulkAction
+from actorjobs.web._forms.fields import FieldReader
 from actorjobs.web._http import form_value, parse_int
 from actorjobs.web._previews import load_preview, refuse_confirmation, save_preview
 from actorjobs.web._request import RequestContext
@@ -65,12 +67,15 @@ async def _start_previewed(ctx: RequestContext, action: BulkAction, form: Mappin
     previewed = await load_preview(ctx, path, form)
     if previewed is None:
         return await refuse_confirmation(ctx, path)
+    with FieldReader(form) as fields:
+        rate = fields.read("rate", parse_rate)
+        fields.read("at", partial(actions.parse_run_at, ctx))
     operation_id = await actions.start_operation(
         ctx,
         action,
         reason=form_value(form, "reason"),
         at=form_value(form, "at"),
-        rate=parse_rate(form_value(form, "rate")),
+        rate=rate,
         target=_describe_search(query),
         previewed=previewed,
     )
