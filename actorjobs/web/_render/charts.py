@@ -7,7 +7,7 @@ heights are in pixels. Every chart also has a text alternative.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Final
 
@@ -15,6 +15,8 @@ from markupsafe import Markup
 
 MIN_COLUMN_HEIGHT: Final = 1.5
 """The height in pixels that keeps a small nonzero value visible."""
+
+MAX_CELLS: Final = 600
 
 # The hour chart stacks two plots. All sizes are in pixels.
 ATTEMPTS_HEIGHT: Final = 116
@@ -136,8 +138,14 @@ def axis(ticks: Sequence[tuple[float, str]]) -> Markup:
     )
 
 
-def state_grid(states: Sequence[str], description: str) -> Markup:
-    """Draw the runs of a batch in order, as squares that are colored by state."""
+def state_grid(counts: Mapping[str, int], description: str) -> Markup:
+    """Draw runs as squares that are colored by state.
+
+    Above about `MAX_CELLS` runs, a square stands for several. Every state keeps at least
+    one, so that a single failure stays visible.
+    """
+    runs_per_cell = max(sum(counts.values()) / MAX_CELLS, 1)
+    states = [state for state, count in counts.items() if count for _ in range(max(round(count / runs_per_cell), 1))]
     size = 12
     columns = 30
     paths: dict[str, str] = {}
