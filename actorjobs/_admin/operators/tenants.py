@@ -8,12 +8,10 @@ from typing import Any
 
 from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.bulk import BulkResult, OnProgress
-from actorjobs._admin.limits import Limits
 from actorjobs._admin.operators.tenant_list import CountRuns, TenantPage, list_tenants
 from actorjobs._admin.runs import Runs, describe_lost_batches
 from actorjobs._admin.schedules import Schedules
 from actorjobs._engine.services import Services
-from actorjobs._jobs.options.limits import Rule
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import RunFilter
 from actorjobs._support.text import plural
@@ -50,7 +48,6 @@ class Tenants:
     def __init__(self, services: Services, audit: AuditWriter, runs: Runs, schedules: Schedules) -> None:
         self._services = services
         self._store = services.store
-        self._limits = Limits(services, audit)
         self._audit = audit
         self._runs = runs
         self._schedules = schedules
@@ -61,21 +58,6 @@ class Tenants:
         """Return a page of `list_tenants`. By default, it covers all runs, and counts them again."""
         count_runs = count_runs or self._store.tenants.backlog
         return await list_tenants(self._services, scope or RunFilter(), count_runs, limit=limit, offset=offset)
-
-    async def find_reason(self, key: str) -> str | None:
-        """Return the reason for the override of a tenant's limit key. Its pause and its cap share one reason."""
-        setting = (await self._store.tenants.settings()).get(key)
-        return None if setting is None else setting.reason
-
-    async def remove_cap(self, key: str) -> None:
-        """Remove the cap of a tenant's limit key. Unlike `Limits.clear`, this keeps a pause."""
-        await self._limits._change(  # pyright: ignore[reportPrivateUsage]
-            "clear",
-            key,
-            lambda current: Rule(is_paused=current.is_paused),
-            await self.find_reason(key),
-            suffix=" (cap only)",
-        )
 
     async def export(self, tenant: str) -> AsyncIterator[dict[str, Any]]:
         """Yield the records of `Runs.export`, then the messages for keys that no run has yet."""

@@ -8,10 +8,11 @@ from typing import Annotated, Any
 
 import typer
 
+from actorjobs._admin.operators.limits import MAX_PAGE_SIZE
 from actorjobs._cli.connection import JsonOption, with_client, with_creating_client
 from actorjobs._cli.fitted_table import Column, print_fitted_table
-from actorjobs._cli.output import format_time, print_json, print_line
-from actorjobs._runtime.runtime import Runtime
+from actorjobs._cli.output import format_time, print_error, print_json, print_line
+from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.reports import LimitUsage
 from actorjobs.errors import InvalidOption
 
@@ -44,14 +45,15 @@ Reason = Annotated[str | None, typer.Option(help="A reason to show in `limits li
 @with_client
 async def list_limits(
     runtime: Runtime,
-    limit: Annotated[int, typer.Option("--limit", min=1, max=10_000, help="Show at most this many limits.")] = 50,
+    limit: Annotated[int, typer.Option(min=1, max=MAX_PAGE_SIZE, help="Show at most this many limits.")] = 50,
+    offset: Annotated[int, typer.Option(min=0, help="Skip this many limits.")] = 0,
     as_json: JsonOption = False,
 ) -> None:
-    """List limits and their usage, ordered by the number of waiting runs."""
-    limits = await runtime.limits.list(limit=limit)
-    print_limits(limits, as_json)
-    if len(limits) == limit and not as_json:
-        print_line("There may be more limits. Increase --limit to see them.")
+    """List limits and their usage: pauses, then overrides, then the rest by the number of waiting runs."""
+    page = await get_admin(runtime).limit_controls.list_page(limit=limit, offset=offset)
+    print_limits(page.limits, as_json)
+    if page.next_offset is not None:
+        print_error(f"Showing {limit:,} of {page.total:,} limits. To see more, pass --offset {page.next_offset}.")
 
 
 @app.command("set")
@@ -69,28 +71,28 @@ async def set_limit(
     A cap applies in addition to the declared limits, and never raises one.
     """
     rule = parse_limit(concurrency, rate, "To restore the declared limit, use `actorjobs limits clear`.")
-    print_limits([await runtime.limits.set(key, **rule, reason=reason)], as_json)
+    print_limits([await get_admin(runtime).limit_controls.set(key, **rule, reason=reason)], as_json)
 
 
 @app.command()
 @with_creating_client
 async def pause(runtime: Runtime, key: Key, reason: Reason = None, as_json: JsonOption = False) -> None:
     """Stop starting runs with this key. Running runs continue."""
-    print_limits([await runtime.limits.pause(key, reason=reason)], as_json)
+    print_limits([await get_admin(runtime).limit_controls.pause(key, reason=reason)], as_json)
 
 
 @app.command()
 @with_client
 async def resume(runtime: Runtime, key: Key, as_json: JsonOption = False) -> None:
     """End an operator's or a handler's pause, and close the circuit breaker. Other limits still apply."""
-    print_limits([await runtime.limits.resume(key)], as_json)
+    print_limits([await get_admin(runtime).limit_controls.resume(key)], as_json)
 
 
 @app.command()
 @with_client
 async def clear(runtime: Runtime, key: Key, as_json: JsonOption = False) -> None:
     """Remove an override and restore the limit that the application declares."""
-    print_limits([await runtime.limits.clear(key)], as_json)
+    print_limits([await get_admin(runtime).limit_controls.clear(key)], as_json)
 
 
 def parse_limit(concurrency: int | None, rate: str | None, advice: str) -> dict[str, Any]:

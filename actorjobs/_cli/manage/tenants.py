@@ -10,7 +10,7 @@ import typer
 
 from actorjobs._admin.bulk import BulkResult
 from actorjobs._admin.diagnostics.explain import format_duration
-from actorjobs._admin.limits import Limits
+from actorjobs._admin.operators.limits import LimitControls
 from actorjobs._admin.operators.tenant_list import MAX_PAGE_SIZE, PAGE_SIZE, TenantInfo
 from actorjobs._admin.operators.tenants import TenantData
 from actorjobs._cli.confirm import change, confirm, print_notes, report_result, show_progress
@@ -19,7 +19,6 @@ from actorjobs._cli.fitted_table import Column, print_list
 from actorjobs._cli.manage.limits import Concurrency, Rate, Reason, parse_limit, print_limits
 from actorjobs._cli.output import format_time, print_error, print_json, print_result
 from actorjobs._cli.selection import Selection
-from actorjobs._jobs.limits.partition_key import limit_key
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._model.run import RunState
 from actorjobs._runtime.runtime import Runtime, get_admin
@@ -182,13 +181,14 @@ async def _change_limit(
     name: str,
     dry_run: bool,
     as_json: bool,
-    work: Callable[[Limits, str], Awaitable[LimitUsage]],
+    work: Callable[[LimitControls, str], Awaitable[LimitUsage]],
 ) -> None:
+    controls = get_admin(runtime).limit_controls
+    key = f"tenant={check_tenant(name)}"
     if dry_run:
-        await _print_counts(runtime, name, as_json)
+        await _print_counts(runtime, (await controls.check_key(key)).removeprefix("tenant="), as_json)
         return
-    key = limit_key("tenant", check_tenant(name))
-    print_limits([await work(runtime.limits, key)], as_json)
+    print_limits([await work(controls, key)], as_json)
 
 
 async def _print_counts(runtime: Runtime, name: str, as_json: bool) -> None:

@@ -15,6 +15,7 @@ from functools import cached_property, partial
 import orjson
 from sqlalchemy import ColumnElement, Connection, and_, delete, func, or_, select, text, update
 
+from actorjobs._jobs.dispatch.stored_fields import unstorable
 from actorjobs._jobs.limits.partition_key import PartitionKey, limit_name, limit_value
 from actorjobs._jobs.limits.partitions import Partitions
 from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, rule_from_json, rule_to_json
@@ -32,11 +33,13 @@ from actorjobs._store.schema.columns import Values, from_micros
 from actorjobs._store.schema.connections import TextConnection
 from actorjobs._store.schema.tables import (
     HAS_POSITION_SQL,
+    HAS_TENANT_SQL,
     RUNNING_SQL,
     WAITING_SQL,
     Conditions,
     as_indexed,
     is_holding,
+    jobs,
     limit_keys,
     limit_settings,
     runs,
@@ -100,8 +103,14 @@ class LimitStore(Repository):
 
         An empty rule removes the override. `resume` also closes the circuit breakers of
         the keys, and ends the pauses that handlers have asked for.
+
+        Without a `reason`, the current reason stays, unless the change starts or ends a
+        pause. A pause and a cap share one reason, which would then explain the wrong one.
         """
-        rule = change(_lock_setting(connection, self._context, key).rule)
+        current = _lock_setting(connection, self._context, key)
+        rule = change(current.rule)
+        if reason is None and current.rule != Rule() and rule.is_paused == current.rule.is_paused:
+            reason = current.reason
         if resume:
             _resume_keys(connection, self._context, key)
         _save_setting(connection, self._context.namespace, key, rule, reason)
@@ -112,12 +121,27 @@ class LimitStore(Repository):
         return load_overrides(connection, self._context.namespace)
 
     @reads
+    def list_jobs(self, connection: Connection) -> Sequence[str]:
+        """Return the names of the jobs that any process has registered in the store."""
+        return connection.scalars(select(jobs.c.name).where(jobs.c.namespace == self._context.namespace)).all()
+
+    @reads
+    def has_runs(self, connection: Connection, cap_name: str, value: str) -> bool:
+        """Return whether any run has this job, queue or tenant."""
+        if unstorable(value):
+            return False
+        query = select(runs.c.id).where(runs.c.namespace == self._context.namespace, runs.c[cap_name] == value)
+        if cap_name == "tenant":
+            query = query.where(as_indexed(HAS_TENANT_SQL))
+        return connection.scalar(query.limit(1)) is not None
+
+    @reads
     def usage(
         self,
         connection: Connection,
         keys: Collection[str] | None = None,
         *,
-        limit: int = 100,
+        limit: int | None = 100,
         before: str | None = None,
     ) -> Sequence[LimitUsage]:
         """Return the usage of these limit keys, or of all keys if `keys` is `None`.

@@ -1,42 +1,81 @@
-"""The Limits page."""
+"""The Limits page, and the forms that it shares with the Tenants page."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Final
+
 from starlette.responses import Response
 
-from actorjobs._store.reports import LimitUsage
-from actorjobs.web._auth.permissions import require
+from actorjobs._admin.operators.limits import PAGE_SIZE
+from actorjobs._runtime.runtime import get_admin
+from actorjobs.errors import InvalidOption
+from actorjobs.web._actions import load_notes, redirect_with_notes
+from actorjobs.web._auth.permissions import require, require_path
 from actorjobs.web._http import form_value, parse_int, parse_seconds
 from actorjobs.web._request import RequestContext
 
+ACTIONS: Final = ("set", "uncap", "pause", "resume")
+NOTES_TARGET: Final = "limits"
+
 
 async def list_limits(ctx: RequestContext) -> Response:
-    """Render the limits and their usage."""
-    limits = await ctx.state.cache.fresh("limits", ctx.runtime.limits.list)
-    return await ctx.render.page("limits.html", limits=limits)
+    """Render a page of limits and their usage."""
+    offset = parse_int(ctx.query("offset", "0"))
+    load = partial(get_admin(ctx.runtime).limit_controls.list_page, limit=PAGE_SIZE, offset=offset)
+    return await ctx.render.page(
+        "limits.html",
+        page=await ctx.state.cache.fresh(f"limits {offset}", load),
+        offset=offset,
+        element_id=partial(build_element_id, "limit"),
+        notes=await load_notes(ctx, NOTES_TARGET),
+    )
 
 
-async def set_limit(
-    ctx: RequestContext, key: str, *, concurrency: int | None, rate: int | None, per: float | None, reason: str | None
-) -> LimitUsage:
-    """Override the limit of a key, or clear the override if no value is set."""
-    require(ctx.user, "queues")
-    limits = ctx.runtime.limits
-    if concurrency is None and rate is None and per is None:
-        return await limits.clear(key)
-    return await limits.set(key, concurrency=concurrency, rate=rate, per=per, reason=reason)
+def build_element_id(prefix: str, name: str) -> str:
+    """Return an ID that stays with a row when a live update reorders the rows."""
+    return f"{prefix}-{name.encode(errors='replace').hex()}"
 
 
 async def update_limit(ctx: RequestContext) -> Response:
-    """Apply the limit form. Blank fields are treated as not set."""
+    """Apply a form of the Limits page."""
     form = await ctx.form()
-    concurrency, rate, per = (form_value(form, name) for name in ("concurrency", "rate", "per"))
-    await set_limit(
-        ctx,
-        form_value(form, "key") or "",
+    return await apply_form(ctx, form, form.get("key", [""])[0], "/limits")
+
+
+async def apply_form(ctx: RequestContext, form: Mapping[str, Sequence[str]], key: str, path: str) -> Response:
+    """Cap, pause or resume a key, or remove its cap, and return to the page at `path`."""
+    require(ctx.user, "queues")
+    require_path(ctx.user, "/limits")  # Otherwise, a tenant's own staff could lift its pause or its cap.
+    controls = get_admin(ctx.runtime).limit_controls
+    action = ctx.request.path_params["action"]
+    notes: Sequence[str] = ()
+    if action == "set":
+        notes = await _set_cap(ctx, form, key)
+    elif action == "uncap":
+        await controls.remove_cap(key)
+    elif action == "pause":
+        notes = (await controls.pause(key, reason=form_value(form, "reason"))).notes
+    elif action == "resume":
+        await controls.resume(key)
+    else:
+        raise InvalidOption(f"Unknown action {action!r}. Expected one of: {', '.join(ACTIONS)}.")
+    if notes:
+        return await redirect_with_notes(ctx, path, action=action, target=NOTES_TARGET, notes=notes)
+    return ctx.render.redirect_back(form, path)
+
+
+async def _set_cap(ctx: RequestContext, form: Mapping[str, Sequence[str]], key: str) -> Sequence[str]:
+    """Apply the cap form, in which a blank field changes nothing, and return the notes to show."""
+    concurrency, rate, per, reason = (form_value(form, name) for name in ("concurrency", "rate", "per", "reason"))
+    if concurrency is None and rate is None and per is None and reason is None:
+        return ["Nothing was changed, because no concurrency, rate, or reason was entered."]
+    usage = await get_admin(ctx.runtime).limit_controls.set(
+        key,
         concurrency=None if concurrency is None else parse_int(concurrency),
         rate=None if rate is None else parse_int(rate),
         per=None if per is None else parse_seconds(per),
-        reason=form_value(form, "reason"),
+        reason=reason,
     )
-    return ctx.render.redirect("/limits")
+    return usage.notes

@@ -27,7 +27,7 @@ def test_limits_are_set_listed_and_cleared(cli: Cli) -> None:
 
 
 def test_listed_key_never_wraps(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
-    key = "job=notifications:send-the-weekly-digest"
+    key = "tenant=notifications-for-the-weekly-digest"
     cli("limits", "set", key, "--concurrency", "3", "--rate", "600/m", "--reason", "The vendor asked us to slow down")
     for width in (30, 80):
         monkeypatch.setenv("COLUMNS", str(width))
@@ -54,3 +54,18 @@ def test_tenant_is_paused_exported_and_purged(shell: Shell, cli: Cli) -> None:
     assert [json.loads(line)["run"]["state"] for line in exported] == ["succeeded"]
     assert cli("tenants", "purge", "acme", "--yes")[0] == 0
     assert [run["tenant"] for run in cli.json("runs", "list")["runs"]] == ["other"]
+
+
+def test_misspelled_job_is_refused_and_unknown_tenant_is_noted(cli: Cli, caplog: pytest.LogCaptureFixture) -> None:
+    status, _, error = cli("limits", "pause", "job=mail:welcom")
+    assert (status, "Did you mean 'mail:welcome'?" in error) == (2, True)
+    [usage] = cli.json("tenants", "pause", "Acme ")
+    assert (usage["key"], "Tenant 'Acme' has no runs" in caplog.text) == ("tenant=Acme", True)
+
+
+def test_list_says_that_it_is_cut(cli: Cli) -> None:
+    for tenant in ("acme", "globex"):
+        cli("tenants", "pause", tenant)
+    assert "Showing 1 of 2 limits. To see more, pass --offset 1." in cli("limits", "list", "--limit", "1", "--json")[2]
+    _, output, error = cli("limits", "list", "--limit", "1", "--offset", "1")
+    assert ("tenant=globex" in output, error) == (True, "")

@@ -74,9 +74,9 @@ async def test_pause_and_cap_are_changed_separately(runtime: aj.Runtime, browser
         return limit.rule, limit.reason
 
     await change(browser, "pause", reason="unpaid")
-    await change(browser, "cap", concurrency="2", rate="", per="", reason="")
-    await change(browser, "cap", concurrency="", rate="5", per="60")
-    await change(browser, "cap", concurrency="", rate="", per="")
+    await change(browser, "set", concurrency="2", rate="", per="", reason="")
+    await change(browser, "set", concurrency="", rate="5", per="60")
+    await change(browser, "set", concurrency="", rate="", per="")
     assert await read() == (Rule(is_paused=True, concurrency=2, rate=(5, 60)), "unpaid")
     page = (await browser.get("/tenants")).text
     assert all(text in page for text in ("2 concurrent, 5 per 60 s", "Resume acme", "Remove cap of acme"))
@@ -106,14 +106,14 @@ async def test_scope_hides_other_tenants(browser: httpx.AsyncClient, user: str, 
 async def test_controls_need_the_permission_and_no_scope(browser: httpx.AsyncClient, user: str) -> None:
     headers = {"user": user}
     assert "/tenants/" not in (await browser.get("/tenants", headers=headers)).text
-    for action in ("pause", "resume", "cap", "uncap"):
+    for action in ("pause", "resume", "set", "uncap"):
         assert (await browser.post(f"/tenants/{action}", data={"tenant": "acme"}, headers=headers)).status_code == 403
 
 
 async def test_invalid_requests_change_nothing(runtime: aj.Runtime, browser: httpx.AsyncClient) -> None:
     headers = {"sec-fetch-site": "cross-site"}
     assert (await browser.post("/tenants/pause", data={"tenant": "acme"}, headers=headers)).status_code == 403
-    for action, form in (("pause", {}), ("purge", {"tenant": "a"}), ("cap", {"tenant": "a", "rate": "many"})):
+    for action, form in (("pause", {}), ("purge", {"tenant": "a"}), ("set", {"tenant": "a", "rate": "many"})):
         assert (await browser.post(f"/tenants/{action}", data=form)).status_code == 422
     for path in ("/tenants?offset=-1", "/api/v1/tenants?limit=0"):
         assert (await browser.get(path)).status_code == 422
