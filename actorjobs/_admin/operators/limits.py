@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from actorjobs._admin.limits import Limits, remove_cap, set_reason, to_stored_key
+from actorjobs._admin.limits import Limits, check_limit_name, remove_cap, set_reason, to_stored_key
 from actorjobs._engine.services import Services
 from actorjobs._jobs.limits.partition_key import is_digest, limit_name, limit_value
 from actorjobs._jobs.options.limits import CAP_NAMES, Rule
@@ -117,11 +117,10 @@ class LimitControls:
     async def check_key(self, text: str) -> str:
         """Return a key without the spaces around its name and its value.
 
-        A value keeps its spaces if runs have exactly that value. `Limits` checks the
-        name of a declared limit.
+        A value keeps its spaces if runs have exactly that value.
 
         Raises:
-            InvalidOption: The key is malformed, or caps a job or a queue that does not exist.
+            InvalidOption: The key is malformed, or names a limit, a job or a queue that does not exist.
             PolicyDenied: The policy denies the `pause` action for the key.
         """
         name, separator, value = text.partition("=")
@@ -130,6 +129,7 @@ class LimitControls:
             value = value.strip()
         key = prefix + value
         await self._services.guard.limit(to_stored_key(key))  # A suggestion would reveal other names.
+        await check_limit_name(self._store, limit_name(key))
         if prefix in ("job=", "queue="):
             await self._check_exists(key)
         return key

@@ -8,11 +8,13 @@ from typing import Final
 
 from starlette.responses import Response
 
+from actorjobs._admin.limits import check_concurrency, check_period, check_rate
 from actorjobs._admin.operators.limits import PAGE_SIZE
 from actorjobs._runtime.runtime import get_admin
 from actorjobs.errors import InvalidOption
 from actorjobs.web._actions import load_notes, redirect_with_notes
 from actorjobs.web._auth.permissions import require, require_path
+from actorjobs.web._forms.fields import FieldReader, attributed_to
 from actorjobs.web._http import form_value, parse_int, parse_seconds
 from actorjobs.web._request import RequestContext
 
@@ -68,14 +70,15 @@ async def apply_form(ctx: RequestContext, form: Mapping[str, Sequence[str]], key
 
 async def _set_cap(ctx: RequestContext, form: Mapping[str, Sequence[str]], key: str) -> Sequence[str]:
     """Apply the cap form, in which a blank field changes nothing, and return the notes to show."""
-    concurrency, rate, per, reason = (form_value(form, name) for name in ("concurrency", "rate", "per", "reason"))
+    controls = get_admin(ctx.runtime).limit_controls
+    with FieldReader(form) as fields:
+        concurrency = fields.read("concurrency", lambda text: check_concurrency(parse_int(text)))
+        rate = fields.read("rate", lambda text: check_rate(parse_int(text)))
+        per = fields.read("per", lambda text: check_period(parse_seconds(text)))
+    with attributed_to("key"):
+        key = await controls.check_key(key)
+    reason = form_value(form, "reason")
     if concurrency is None and rate is None and per is None and reason is None:
         return ["Nothing was changed, because no concurrency, rate, or reason was entered."]
-    usage = await get_admin(ctx.runtime).limit_controls.set(
-        key,
-        concurrency=None if concurrency is None else parse_int(concurrency),
-        rate=None if rate is None else parse_int(rate),
-        per=None if per is None else parse_seconds(per),
-        reason=reason,
-    )
+    usage = await controls.set(key, concurrency=concurrency, rate=rate, per=per, reason=reason)
     return usage.notes
