@@ -7,8 +7,10 @@ from actorjobs._admin.batches import Batches
 from actorjobs._admin.context import AdminContext
 from actorjobs._admin.error_groups import Errors
 from actorjobs._admin.limits import Limits
+from actorjobs._admin.operators.batch_list import BatchList
 from actorjobs._admin.operators.bulk_operations import Operations
 from actorjobs._admin.operators.dispatch import AuditedDispatcher
+from actorjobs._admin.operators.limits import LimitControls
 from actorjobs._admin.operators.reports import Reports
 from actorjobs._admin.operators.tenants import Tenants
 from actorjobs._admin.privacy import Privacy
@@ -35,4 +37,6 @@ class AdminApi:
         self.dispatcher = AuditedDispatcher(services, audit, self.runs)
         self.operations = Operations(services, self.runs, audit)
         self.reports = Reports(services)
+        self.batch_list = BatchList(services)
+        self.limit_controls = LimitControls(services, self.limits)
         self.tenants = Tenants(services, audit, self.runs, self.schedules)

@@ -116,7 +116,7 @@ PAGES: Final[Mapping[str, tuple[Handler, Sequence[str]]]] = {
     "/queues": (queues.list_queues, ["GET"]),
     "/queues/{name}/{action}": (queues.update_queue, ["POST"]),
     "/limits": (limits.list_limits, ["GET"]),
-    "/limits/set": (limits.update_limit, ["POST"]),
+    "/limits/{action}": (limits.update_limit, ["POST"]),
     "/tenants": (tenants.list_tenants, ["GET"]),
     "/tenants/{action}": (tenants.update_tenant, ["POST"]),
     "/workers": (workers.list_workers, ["GET"]),

@@ -167,10 +167,10 @@ async def test_ids_of_another_namespace_are_not_found(every_url: str) -> None:
         await store.batches.set_callbacks(batch, {"then": [envelope()]})
 
         assert await neighbor.sessions.find("digest") == ("ann", "token-mac")
-        assert not (await neighbor.batches.flow(batch, 10)).callbacks["then"]
+        assert not (await neighbor.batches.flow(batch)).callbacks["then"]
         assert await store.batches.tenants([batch]) == {}
         assert await store.batches.find_for_replays([member]) == [None]
-        assert not (await store.batches.flow(batch, 10)).runs
+        assert not (await store.batches.flow(batch)).runs
         assert await neighbor.runs.resolve([alias]) == [await neighbor.runs.get(member)]
         [missing] = await store.runs.resolve([alias])
         assert isinstance(missing, RunNotFound)

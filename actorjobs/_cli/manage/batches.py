@@ -11,11 +11,12 @@ from typing import Annotated
 import typer
 
 from actorjobs._admin.diagnostics.explain import first_line
+from actorjobs._admin.operators.batch_list import label_batch
 from actorjobs._cli.confirm import print_notes
 from actorjobs._cli.connection import JsonOption, with_client
 from actorjobs._cli.fitted_table import Column, print_list
 from actorjobs._cli.manage.runs import Reason
-from actorjobs._cli.output import print_json, print_line, print_title
+from actorjobs._cli.output import print_error, print_json, print_line, print_title
 from actorjobs._model.run import BatchInfo, Run, RunState
 from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.dependencies.batches import callback_batch_ids
@@ -33,6 +34,7 @@ LIST_COLUMNS = (
     Column("state"),
     Column("done", rank=1),
     Column("failed"),
+    Column("canceled", rank=2),
     Column("total", rank=2),
     Column("created", rank=4),
 )
@@ -53,7 +55,10 @@ async def list_batches(
     as_json: JsonOption = False,
 ) -> None:
     """List batches with their progress, newest first."""
-    _print_batches(await runtime.batches.list(name=name, limit=limit), as_json)
+    batches = await runtime.batches.list(name=name, limit=limit)
+    _print_batches(batches, as_json)
+    if batches and await runtime.batches.list(name=name, limit=1, cursor=batches[-1].id):
+        print_error("There are older batches. To see them, increase --limit or pass --name.")
 
 
 @app.command()
@@ -126,4 +131,5 @@ def _print_batches(batches: Sequence[BatchInfo], as_json: bool) -> None:
 
 
 def _format_row(batch: BatchInfo) -> Sequence[object]:
-    return batch.id, batch.name, batch.tenant, batch.state, batch.done, batch.failed, batch.total, batch.created_at
+    counts = batch.done, batch.failed - batch.canceled, batch.canceled, batch.total
+    return batch.id, batch.name, batch.tenant, label_batch(batch), *counts, batch.created_at

@@ -18,6 +18,7 @@ from actorjobs._admin.bulk import MAX_REPORTED_FAILURES
 from actorjobs._admin.filters import MIN_RATE
 from actorjobs._admin.operators.dispatch import with_request_digest
 from actorjobs._admin.operators.entries import load_exact, read_message, read_payload
+from actorjobs._admin.operators.limits import PAGE_SIZE as LIMITS_PAGE_SIZE
 from actorjobs._admin.operators.tenant_list import PAGE_SIZE, TenantPage
 from actorjobs._admin.runs import MAX_PAGE_SIZE
 from actorjobs._model.logs import LogLine
@@ -35,7 +36,6 @@ from actorjobs.web._http import MAX_BODY_BYTES, parse_int, read_body
 from actorjobs.web._pages.audit import load_audit_entries
 from actorjobs.web._pages.drafts import load_draft, replay_edited
 from actorjobs.web._pages.errors import load_error_groups
-from actorjobs.web._pages.limits import set_limit
 from actorjobs.web._pages.queues import require_queue
 from actorjobs.web._pages.runs import search_runs
 from actorjobs.web._pages.schedules import require_schedule
@@ -445,8 +445,18 @@ async def update_queue(ctx: RequestContext) -> Any:
 
 
 async def list_limits(ctx: RequestContext) -> Any:
-    """List limits and their usage."""
-    return await ctx.runtime.limits.list()
+    """List limits and their usage: pauses, then overrides, then the rest by the number of waiting runs.
+
+    If there are more limits, the `Link` header has the URL of the next page.
+    """
+    limit = parse_int(ctx.query("limit", str(LIMITS_PAGE_SIZE)))
+    offset = parse_int(ctx.query("offset", "0"))
+    page = await get_admin(ctx.runtime).limit_controls.list_page(limit=limit, offset=offset)
+    response = json_response(page.limits)
+    if page.next_offset is not None:
+        next_url = ctx.render.url(f"{PREFIX}/limits", limit=str(limit), offset=str(page.next_offset))
+        response.headers["link"] = f'<{next_url}>; rel="next"'
+    return response
 
 
 async def update_limit(ctx: RequestContext) -> Any:
@@ -455,7 +465,10 @@ async def update_limit(ctx: RequestContext) -> Any:
     Send only `key` to restore the limit that the application declares.
     """
     body = await _parse_body(ctx, LimitSettings)
-    return await set_limit(ctx, **body.model_dump())
+    require(ctx.user, "queues")
+    controls = get_admin(ctx.runtime).limit_controls
+    changes = body.model_dump(exclude={"key"}, exclude_none=True)
+    return await controls.set(body.key, **changes) if changes else await controls.clear(body.key)
 
 
 async def list_tenants(ctx: RequestContext) -> Any:
@@ -509,6 +522,10 @@ _PAGE_QUERY: Final = {
     "limit": ("integer", "The page size, from 1 to 1,000. The default is 50."),
     "cursor": ("string", "The cursor that the previous page returned."),
 }
+_LIMITS_QUERY: Final = {
+    "limit": ("integer", "The page size, from 1 to 10,000. The default is 100."),
+    "offset": ("integer", "The number of limits to skip."),
+}
 _TENANTS_QUERY: Final = {
     "limit": ("integer", "The page size, from 1 to 10,000. The default is 50."),
     "offset": ("integer", "The number of tenants to skip."),
@@ -536,7 +553,7 @@ ENDPOINTS: Final[Sequence[Endpoint]] = (
     Endpoint("POST", "/runs/{id}/{action}", update_run, ChangedRun | None, body=RunActionBody),
     Endpoint("GET", "/queues", list_queues, list[QueueInfo]),
     Endpoint("PATCH", "/queues/{name}", update_queue, QueueInfo, body=QueueSettings),
-    Endpoint("GET", "/limits", list_limits, list[LimitUsage]),
+    Endpoint("GET", "/limits", list_limits, list[LimitUsage], query=_LIMITS_QUERY),
     Endpoint("PUT", "/limits", update_limit, LimitUsage, body=LimitSettings),
     Endpoint("GET", "/tenants", list_tenants, TenantPage, query=_TENANTS_QUERY),
     Endpoint("GET", "/schedules", list_schedules, list[ScheduleInfo]),
@@ -548,7 +565,9 @@ ENDPOINTS: Final[Sequence[Endpoint]] = (
 
 
 def json_response(value: Any) -> Response:
-    """Encode a value as a JSON response."""
+    """Encode a value as a JSON response, unless it is already a response."""
+    if isinstance(value, Response):
+        return value
     return Response(orjson.dumps(value, default=_encode_fallback), media_type="application/json")
 
 

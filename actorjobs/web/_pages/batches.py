@@ -9,7 +9,6 @@ from typing import Final
 
 from starlette.responses import Response
 
-from actorjobs._admin.cancellations import DeadLetters
 from actorjobs._admin.operators.batch_list import label_batch
 from actorjobs._model.run import BatchInfo, Run, RunState
 from actorjobs._runtime.runtime import get_admin
@@ -65,10 +64,6 @@ async def show_batch(ctx: RequestContext) -> Response:
     seconds_left = None
     if finished and batch.ended_at is None:
         seconds_left = elapsed.total_seconds() / finished * (batch.total - finished)
-    dead_letters = DeadLetters()
-    if counts[RunState.DEAD_LETTERED] and "cancel" in ctx.user.permissions:
-        criteria = {"batch": batch.id, "state": RunState.DEAD_LETTERED}
-        dead_letters = await get_admin(ctx.runtime).operations.count_dead_letters(criteria)
     return await ctx.render.page(
         "batch.html",
         batch=batch,
@@ -82,7 +77,6 @@ async def show_batch(ctx: RequestContext) -> Response:
         waiting=batch.total - finished - counts[RunState.RUNNING],
         seconds_left=seconds_left,
         failed_rows=await build_rows(ctx, failed_runs),
-        dead_letters=dead_letters,
         notes=await load_notes(ctx, f"batch {batch.id}"),
     )
 

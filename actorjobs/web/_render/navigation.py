@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from actorjobs._model.run import BatchState
 from actorjobs._model.timing import ScheduleState
 from actorjobs.errors import ActorJobsError
 from actorjobs.web._auth.permissions import User, get_scope
@@ -50,10 +49,9 @@ async def load_badges(user: User, data: Queries) -> dict[str, tuple[str, str]]:
     badges: dict[str, tuple[int, str, str]] = {}
     with suppress(ActorJobsError):  # The page itself reports store errors.
         if get_scope(user).is_unrestricted:  # The counts cover all runs, so scoped users must not see them.
-            active = (BatchState.OPEN, BatchState.RUNNING)
             badges["/errors"] = await data.count_dead_letters(), "", "bad"
             badges["/queues"] = sum(queue.is_paused for queue in await data.queues()), " paused", "warn"
             paused = sum(schedule.state is ScheduleState.PAUSED for schedule in await data.schedules())
             badges["/schedules"] = paused, " paused", "warn"
-            badges["/batches"] = sum(batch.state in active for batch in await data.batches()), "", ""
+            badges["/batches"] = await data.count_unfinished_batches(), "", ""
     return {path: (format_count(count) + suffix, style) for path, (count, suffix, style) in badges.items() if count}

@@ -525,8 +525,8 @@ async def test_pause_from_a_handler_is_shown_and_ended(shop: Shop) -> None:
     await shop.runtime.limits.set("job=shop:order", concurrency=5)
     await shop.runtime.store.limits.pause([("job=shop:order", 7200)])
     assert "by a handler, ends" in await shop.text("/limits")
-    await shop.post("/limits/set", key="job=shop:order")
-    assert await shop.runtime.limits.list() == []
+    await shop.post("/limits/resume", key="job=shop:order")
+    assert [(usage.rule.concurrency, usage.paused_until) for usage in await shop.runtime.limits.list()] == [(5, None)]
 
 
 @pytest.mark.slow
@@ -540,7 +540,7 @@ async def test_limits_are_overridden_and_restored(shop: Shop) -> None:
     await shop.post("/limits/set", 422, key="job=shop:order", rate="1", per="often")
     await shop.post("/limits/set", key="job=shop:order", rate="1", per="0.5")
     assert [usage.rule.rate for usage in await shop.runtime.limits.list()] == [(1, 0.5)]
-    await shop.post("/limits/set", key="job=shop:order")
+    await shop.post("/limits/uncap", key="job=shop:order")
     assert (await waiting.result(60)).total == 1
 
 
