@@ -10,6 +10,7 @@ import pytest
 
 import actorjobs as aj
 from tests.cli.conftest import Cli, Shell
+from tests.support.planted_secrets import LIMIT_NAME, Planted, build_runtime, find_leaks, plant
 
 SECRETS = {"pin": "canary-one", "card": "canary-two", "api_key": "canary-three", "number": 77665544}
 APP = """
@@ -93,3 +94,42 @@ def test_errors_and_reasons_are_redacted_for_display(cli: Cli) -> None:
         ("runs", "explain", run_id),
     ]
     assert [command for command in commands if "canary" in str(cli.json(*command))] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_known", [True, False], ids=["known", "unknown"])
+def test_no_read_command_shows_a_planted_secret(
+    shell: Shell, cli: Cli, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_known: bool
+) -> None:
+    async def run_worker() -> Planted:
+        async with build_runtime() as runtime:
+            return await plant(runtime)
+
+    planted = asyncio.run(run_worker())
+    # The application's own handlers receive the lines of `ctx.log` as they are.
+    records = [record for record in caplog.records if record.name != "actorjobs.job"]
+    outputs = [("log", caplog.handler.format(record)) for record in records]
+    source = "from tests.support.planted_secrets import build_runtime\nruntime = build_runtime()"
+    (shell.directory / "shop.py").write_text(source, encoding="utf-8")
+    if not is_known:
+        monkeypatch.delenv("ACTORJOBS_APP")
+    groups = ("runs", "errors", "queues", "limits", "tenants", "workers", "schedules", "batches", "audit")
+    paused = [limit["key"] for limit in cli.json("limits", "list") if limit["key"].startswith(f"{LIMIT_NAME}=")]
+    assert len(set(paused)) == 2
+    for command in (
+        *((group, "list") for group in groups),
+        *(("runs", subcommand, run_id) for subcommand in ("show", "explain", "logs") for run_id in planted.runs),
+        ("errors", "show", cli.json("errors", "list")[0]["id"]),
+        ("batches", "show", planted.batch),
+        ("runs", "tail", "--since", "1h", "--limit", "6"),
+        ("doctor",),
+        ("limits", "set", paused[0], "--concurrency", "2"),
+        ("limits", "resume", paused[0]),
+        ("limits", "pause", paused[0]),
+    ):
+        for options in ((), ("--json",)):
+            status, output, errors = cli(*command, *options)
+            assert status == 0 or command == ("doctor",), errors
+            outputs.append((" ".join((*command, *options)), output + errors))
+    assert find_leaks(outputs) == []
+    assert cli.json("limits", "clear", paused[0])[0]["key"] == paused[0]

@@ -19,11 +19,12 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, RootModel
 
-from actorjobs._codec import redaction, url_credentials
+from actorjobs._codec import assigned_secrets, redaction, secret_names, url_credentials
 from actorjobs._codec.fields_set import record_unset, restore_unset
 from actorjobs._codec.json_text import TypeCodec, encode, parse
-from actorjobs._codec.redaction import Redactor, is_secret_name
+from actorjobs._codec.redaction import Redactor
 from actorjobs._codec.round_trip import find_change, is_exact_copy
+from actorjobs._codec.secret_names import is_secret_name
 from actorjobs._codec.size_limits import MAX_DEPTH
 from actorjobs._model.unset_fields import UnsetFields
 from actorjobs.errors import PayloadInvalid
@@ -130,15 +131,19 @@ JSON = st.recursive(
 )
 
 
-def walk_leaves(value: Any, names: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Any]]:
+def walk_leaves(
+    value: Any, names: tuple[str, ...], *, is_named: bool = False
+) -> Iterator[tuple[tuple[str, ...], Any, bool]]:
     if isinstance(value, dict):
         for name, item in value.items():
-            yield from walk_leaves(item, (*names, name))
+            is_count = name == "max_tokens" and type(item) is int
+            is_secret = bool(secret_names._SECRET_NAME.search(name)) and not is_count
+            yield from walk_leaves(item, (*names, name), is_named=is_named or is_secret)
     elif isinstance(value, list):
         for item in value:
-            yield from walk_leaves(item, names)
+            yield from walk_leaves(item, names, is_named=is_named)
     else:
-        yield names, value
+        yield names, value, is_named
 
 
 @settings(max_examples=200)
@@ -147,10 +152,10 @@ def walk_leaves(value: Any, names: tuple[str, ...]) -> Iterator[tuple[tuple[str,
 @example({"note": [{"id": "a"}, {"id": {"password": "b"}}]}, frozenset())
 def test_secrets_are_the_values_below_marked_and_secret_names(value: Any, marked: frozenset[str]) -> None:
     expected: set[str] = set()
-    for names, leaf in walk_leaves(value, ("",)):
+    for names, leaf, is_named in walk_leaves(value, ("",)):
         is_marked = type(leaf) in (str, int) and not marked.isdisjoint(names)
-        is_named = type(leaf) is str and any(map(redaction._SECRET_NAME.search, names))
-        if is_marked or is_named:
+        is_searched = type(leaf) is str or (type(leaf) is int and len(str(leaf)) >= redaction.MIN_SECRET_LENGTH)
+        if is_marked or (is_named and is_searched):
             expected.add(str(leaf))
     for _ in range(2):  # The second search finds the names in the cache.
         assert Redactor(marked, value).secrets == expected
@@ -160,8 +165,8 @@ def test_keys_that_are_data_cannot_fill_the_memory() -> None:
     for number in range(5000):
         assert not is_secret_name(str(number))
     assert not is_secret_name("x" * 1000)
-    assert len(redaction._plain_names) < 5000
-    assert "x" * 1000 not in redaction._plain_names
+    assert len(secret_names.plain_names) < 5000
+    assert "x" * 1000 not in secret_names.plain_names
 
 
 WORDS = ["PassWord", "pwd", "API_KEY", "to\u212aen", "\u017fecret", "ap\u0131key", "sig", "a://b", "é", "id"]
@@ -175,7 +180,7 @@ FRAGMENTS = st.tuples(*map(st.sampled_from, (["", " ", "?", "&"], WORDS, ["=", "
 @example("?sig=x")
 def test_redaction_skips_only_patterns_that_cannot_match(text: str) -> None:
     expected = url_credentials._PASSWORD.sub(r"\1***@", text)
-    for pattern in (url_credentials._QUERY_PARAMETER, redaction._ASSIGNED):
+    for pattern in (url_credentials._QUERY_PARAMETER, assigned_secrets._ASSIGNED):
         expected = pattern.sub(rf"\1{redaction.REDACTED}", expected)
     assert Redactor(frozenset()).text(text) == expected
 

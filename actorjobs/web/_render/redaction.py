@@ -13,12 +13,13 @@ import orjson
 from actorjobs._admin.diagnostics.explain import Explanation
 from actorjobs._admin.operators.redaction import MAX_SHOWN_RECORDS, JournalView, RedactorRegistry
 from actorjobs._admin.operators.summaries import value_at
-from actorjobs._codec.redaction import OTHER_JSON_FIELDS, REDACTED, UNKNOWN, Redactor, is_secret_field
+from actorjobs._codec.redaction import OTHER_JSON_FIELDS, REDACTED, UNKNOWN, Redactor
+from actorjobs._codec.secret_names import is_secret_field
 from actorjobs._model.durable import MessageRecord, StepRecord
 from actorjobs._model.run import ErrorInfo, Run, RunState
 from actorjobs._model.streams import StreamEntry, join_fields, join_text, without_retracted
 from actorjobs._runtime.runtime import get_admin
-from actorjobs._store.reports import ScheduleInfo
+from actorjobs._store.reports import LimitUsage, ScheduleInfo
 from actorjobs._store.search.terms import Term, matches_terms, parse_search_terms
 from actorjobs.web._auth.permissions import User, get_scope, require
 from actorjobs.web._data import AppState, Queries
@@ -62,7 +63,9 @@ class UserRedactor:
         """
         redactors = await self.refresh()
         if "payloads" not in self._user.permissions:
-            return [_strip_contents(run) for run in runs]
+            return await asyncio.to_thread(
+                lambda: [_strip_contents(redactors.for_run(run).labels(run)) for run in runs]
+            )
 
         def redact_all() -> list[Run]:
             pairs = [(redactors.for_run(run), run) for run in runs]
@@ -82,7 +85,7 @@ class UserRedactor:
         explanation = await get_admin(self._runtime).reports.explain(run, redactor, only=only, brief=brief)
         if "payloads" in self._user.permissions:
             return explanation
-        return replace(explanation, run=_strip_contents(run), reasons=())
+        return replace(explanation, run=_strip_contents(redactor.labels(run)), reasons=())
 
     async def redact_own(self, run: Run) -> Run:
         """Redact a run that this user dispatched, whose result needs no permission."""
@@ -91,6 +94,10 @@ class UserRedactor:
             return redacted
         redactor = (await self.refresh()).for_run(run)
         return replace(redacted, result=await asyncio.to_thread(redactor.content, run.result))
+
+    async def redact_limits(self, limits: Sequence[LimitUsage]) -> list[LimitUsage]:
+        """Redact the limit keys whose values may be secret."""
+        return await get_admin(self._runtime).reports.redact_limits(limits)
 
     async def redact_schedules(self, schedules: Iterable[ScheduleInfo]) -> list[ScheduleInfo]:
         """Redact the payloads of schedules for this user."""
@@ -130,7 +137,8 @@ def redact_stream(redactor: Redactor, entries: Sequence[StreamEntry]) -> dict[st
     # Concatenate before redacting, because a secret can be split across tokens.
     by_step = join_text(without_retracted(entries))
     texts: dict[str | None, str] = {}
-    for step, values in list(by_step.items())[-MAX_SHOWN_RECORDS:]:
+    for name, values in list(by_step.items())[-MAX_SHOWN_RECORDS:]:
+        step = name and redactor.label(name)
         if any(redactor.text(text) != text for text in join_fields(values).values()):
             texts[step] = f"{REDACTED} (The values contain a secret.)"
             continue
@@ -203,20 +211,27 @@ def restore_secrets(edited: Any, redacted: Any, original: Any) -> Any:
     return edited
 
 
-def strip_secret_defaults(schema: Any, secret_fields: frozenset[str]) -> Any:
-    """Remove the defaults and examples of secret properties from a JSON Schema."""
+def strip_secret_defaults(schema: Any, secret_fields: frozenset[str], name: str = "") -> Any:
+    """Remove the defaults and examples that are or contain secrets from the JSON Schema of the field `name`.
+
+    A redacted default would not do, because a form would submit it.
+    """
     if isinstance(schema, list):
-        return [strip_secret_defaults(item, secret_fields) for item in cast("Sequence[Any]", schema)]
+        return [strip_secret_defaults(item, secret_fields, name) for item in cast("Sequence[Any]", schema)]
     if not isinstance(schema, Mapping):
         return schema
-    keywords = dict(cast("Mapping[str, Any]", schema))
-    if isinstance(keywords.get("properties"), Mapping):
-        properties: dict[str, Any] = dict(keywords["properties"])
-        for name, subschema in keywords["properties"].items():
-            if name in secret_fields or is_secret_field(name, value_at(subschema, "default")):
-                properties[name] = {key: item for key, item in subschema.items() if key not in ("default", "examples")}
-        keywords["properties"] = properties
-    return {key: strip_secret_defaults(value, secret_fields) for key, value in keywords.items()}
+    keywords = cast("Mapping[str, Any]", schema)
+    is_secret = is_secret_field(name, keywords.get("default"), secret_fields)
+    stripped: dict[str, Any] = {}
+    for keyword, value in keywords.items():
+        if keyword == "properties" and isinstance(value, Mapping):
+            properties = cast("Mapping[str, Any]", value).items()
+            stripped[keyword] = {key: strip_secret_defaults(item, secret_fields, key) for key, item in properties}
+        elif keyword not in ("default", "examples"):
+            stripped[keyword] = strip_secret_defaults(value, secret_fields, name)
+        elif not is_secret and Redactor(secret_fields).content(value) == value:
+            stripped[keyword] = value
+    return stripped
 
 
 def is_visible_match(redacted: Run, run: Run, criteria: Mapping[str, Any]) -> bool:
