@@ -29,7 +29,8 @@ async def offers_reveal(ctx: RequestContext, run: Run, redactor: Redactor) -> bo
         return True
     contents, texts = await _load_contents(ctx, run)
     values = [*contents.values(), *texts.values()]
-    return await asyncio.to_thread(redactor.content, values) != values
+    shown: object = await asyncio.to_thread(redactor.content, values)
+    return shown != values
 
 
 async def _load_contents(ctx: RequestContext, run: Run) -> tuple[dict[str, Any], dict[str, str]]:
