@@ -18,8 +18,8 @@ from tests.web.conftest import make_browser
 
 
 @pytest.fixture
-async def runtime(runs_url: str) -> AsyncGenerator[aj.Runtime]:
-    async with build_runtime(store=runs_url, grace=0) as runtime:
+async def runtime(every_url: str) -> AsyncGenerator[aj.Runtime]:
+    async with build_runtime(store=every_url, grace=0) as runtime:
         yield runtime
 
 
