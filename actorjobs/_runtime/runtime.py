@@ -1095,6 +1095,11 @@ def get_definitions(runtime: Runtime) -> Mapping[str, Definition]:
     return runtime._registry.jobs  # pyright: ignore[reportPrivateUsage]
 
 
+def get_registry(runtime: Runtime) -> Registry:
+    """Return the runtime's jobs, queues, and limits."""
+    return runtime._registry  # pyright: ignore[reportPrivateUsage]
+
+
 def describe_misspelled_queues(runtime: Runtime) -> list[str]:
     """Return the warnings about queue names that a worker logs at startup."""
     options = runtime._options  # pyright: ignore[reportPrivateUsage]

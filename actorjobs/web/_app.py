@@ -31,7 +31,7 @@ from actorjobs._jobs.own_work import marking_own_work
 from actorjobs._jobs.tenant import current_tenant, marking_anonymous
 from actorjobs._model.principal import Via, acting_as
 from actorjobs._model.run import shorten_id
-from actorjobs._runtime.runtime import Runtime, get_definitions
+from actorjobs._runtime.runtime import Runtime, get_registry
 from actorjobs._support.clock import Duration, seconds
 from actorjobs.errors import ActorJobsError, InvalidOption, PolicyDenied, RunNotFound
 from actorjobs.web._api import endpoints as api
@@ -62,6 +62,7 @@ from actorjobs.web._pages import (
     operations,
     overview,
     queues,
+    reveal,
     runs,
     schedules,
     tenants,
@@ -104,7 +105,7 @@ PAGES: Final[Mapping[str, tuple[Handler, Sequence[str]]]] = {
     "/runs/{id}": (runs.show_run, ["GET"]),
     "/runs/{id}/edit": (runs.edit_and_replay, ["GET", "POST"]),
     "/runs/{id}/messages": (messages.send_message, ["POST"]),
-    "/runs/{id}/reveal": (runs.reveal_secrets, ["POST"]),
+    "/runs/{id}/reveal": (reveal.reveal_secrets, ["POST"]),
     "/runs/{id}/{action}": (runs.update_run, ["POST"]),
     "/errors": (errors.list_error_groups, ["GET"]),
     "/errors/{id}": (errors.show_error_group, ["GET"]),
@@ -212,7 +213,7 @@ class Dashboard:
             cache=query_cache,
             runtime=runtime,
             templates=_load_templates(),
-            redactors=RedactorRegistry(get_definitions(runtime)),
+            redactors=RedactorRegistry(get_registry(runtime)),
             change_feed=ChangeFeed(runtime, query_cache.invalidate_fresh),
             name=name,
             environment=environment,

@@ -11,7 +11,7 @@ import typer
 from actorjobs._cli.connection import JsonOption, with_client, with_creating_client
 from actorjobs._cli.fitted_table import Column, print_fitted_table
 from actorjobs._cli.output import format_time, print_json, print_line
-from actorjobs._runtime.runtime import Runtime
+from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.reports import LimitUsage
 from actorjobs.errors import InvalidOption
 
@@ -49,7 +49,7 @@ async def list_limits(
 ) -> None:
     """List limits and their usage, ordered by the number of waiting runs."""
     limits = await runtime.limits.list(limit=limit)
-    print_limits(limits, as_json)
+    await print_limits(runtime, limits, as_json)
     if len(limits) == limit and not as_json:
         print_line("There may be more limits. Increase --limit to see them.")
 
@@ -69,28 +69,28 @@ async def set_limit(
     A cap applies in addition to the declared limits, and never raises one.
     """
     rule = parse_limit(concurrency, rate, "To restore the declared limit, use `actorjobs limits clear`.")
-    print_limits([await runtime.limits.set(key, **rule, reason=reason)], as_json)
+    await print_limits(runtime, [await runtime.limits.set(key, **rule, reason=reason)], as_json)
 
 
 @app.command()
 @with_creating_client
 async def pause(runtime: Runtime, key: Key, reason: Reason = None, as_json: JsonOption = False) -> None:
     """Stop starting runs with this key. Running runs continue."""
-    print_limits([await runtime.limits.pause(key, reason=reason)], as_json)
+    await print_limits(runtime, [await runtime.limits.pause(key, reason=reason)], as_json)
 
 
 @app.command()
 @with_client
 async def resume(runtime: Runtime, key: Key, as_json: JsonOption = False) -> None:
     """End an operator's or a handler's pause, and close the circuit breaker. Other limits still apply."""
-    print_limits([await runtime.limits.resume(key)], as_json)
+    await print_limits(runtime, [await runtime.limits.resume(key)], as_json)
 
 
 @app.command()
 @with_client
 async def clear(runtime: Runtime, key: Key, as_json: JsonOption = False) -> None:
     """Remove an override and restore the limit that the application declares."""
-    print_limits([await runtime.limits.clear(key)], as_json)
+    await print_limits(runtime, [await runtime.limits.clear(key)], as_json)
 
 
 def parse_limit(concurrency: int | None, rate: str | None, advice: str) -> dict[str, Any]:
@@ -111,7 +111,8 @@ def parse_limit(concurrency: int | None, rate: str | None, advice: str) -> dict[
     return {"concurrency": concurrency, "rate": int(match[1]), "per": float(match[2] or _UNITS[match[3]])}
 
 
-def print_limits(limits: Sequence[LimitUsage], as_json: bool) -> None:
+async def print_limits(runtime: Runtime, limits: Sequence[LimitUsage], as_json: bool) -> None:
+    limits = await get_admin(runtime).reports.redact_limits(limits)
     if as_json:
         print_json(list(limits))
     elif limits:

@@ -188,7 +188,7 @@ async def _change_limit(
         await _print_counts(runtime, name, as_json)
         return
     key = limit_key("tenant", check_tenant(name))
-    print_limits([await work(runtime.limits, key)], as_json)
+    await print_limits(runtime, [await work(runtime.limits, key)], as_json)
 
 
 async def _print_counts(runtime: Runtime, name: str, as_json: bool) -> None:

@@ -12,7 +12,8 @@ from typing import Any, Final, NamedTuple, cast
 import orjson
 
 from actorjobs._codec import clip
-from actorjobs._codec.redaction import REDACTED, is_secret_field
+from actorjobs._codec.redaction import REDACTED
+from actorjobs._codec.secret_names import is_secret_field
 from actorjobs.errors import InvalidOption, describe
 
 JOB_LOGGER: Final = "actorjobs.job"

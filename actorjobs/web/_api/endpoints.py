@@ -284,8 +284,9 @@ async def get_history(ctx: RequestContext) -> Any:
     """Get the history of a run."""
     require(ctx.user, "payloads")
     run = await ctx.data.run(ctx.request.path_params["id"])
-    redactor = await ctx.redactor.for_run(run)
-    return [redactor.entry(entry) for entry in await ctx.runtime.runs.history(run.id)]
+    runs = ctx.runtime.runs
+    redactor = await ctx.redactor.for_run(run, await runs.steps(run.id), await runs.messages(run.id))
+    return [redactor.entry(entry) for entry in await runs.history(run.id)]
 
 
 async def get_logs(ctx: RequestContext) -> Any:
@@ -427,7 +428,7 @@ async def update_queue(ctx: RequestContext) -> Any:
 
 async def list_limits(ctx: RequestContext) -> Any:
     """List limits and their usage."""
-    return await ctx.runtime.limits.list()
+    return await ctx.redactor.redact_limits(await ctx.runtime.limits.list())
 
 
 async def update_limit(ctx: RequestContext) -> Any:
@@ -436,7 +437,8 @@ async def update_limit(ctx: RequestContext) -> Any:
     Send only `key` to restore the limit that the application declares.
     """
     body = await _parse_body(ctx, LimitSettings)
-    return await set_limit(ctx, **body.model_dump())
+    [limit] = await ctx.redactor.redact_limits([await set_limit(ctx, **body.model_dump())])
+    return limit
 
 
 async def list_tenants(ctx: RequestContext) -> Any:

@@ -13,7 +13,7 @@ from actorjobs.web._request import RequestContext
 async def list_limits(ctx: RequestContext) -> Response:
     """Render the limits and their usage."""
     limits = await ctx.state.cache.fresh("limits", ctx.runtime.limits.list)
-    return await ctx.render.page("limits.html", limits=limits)
+    return await ctx.render.page("limits.html", limits=await ctx.redactor.redact_limits(limits))
 
 
 async def set_limit(

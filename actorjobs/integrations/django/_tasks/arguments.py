@@ -9,7 +9,7 @@ from inspect import Parameter, signature
 from operator import methodcaller
 from typing import Any
 
-from actorjobs._codec.redaction import is_secret_name
+from actorjobs._codec.secret_names import is_secret_name
 from actorjobs._jobs.options.limits import By, Limit, Rate, field_names, selector_name
 from actorjobs._jobs.options.spec import JobOptions
 from actorjobs._jobs.options.unique import Unique, as_job_rule
