@@ -7,13 +7,15 @@ The dashboard, the admin API and the CLI all use `LimitControls`. Unlike them,
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from actorjobs._admin.limit_keys import load_key_redactor
 from actorjobs._admin.limits import Limits, check_limit_name, remove_cap, set_reason, to_stored_key
 from actorjobs._engine.services import Services
 from actorjobs._jobs.limits.partition_key import is_digest, limit_name, limit_value
+from actorjobs._jobs.limits.secret_keys import is_redacted_key
 from actorjobs._jobs.options.limits import CAP_NAMES, Rule
 from actorjobs._store.reports import LimitUsage
 from actorjobs._support.text import did_you_mean
@@ -56,7 +58,7 @@ class LimitPage:
 
 
 class LimitControls:
-    """The operations of `Limits`, with a check of the key."""
+    """The operations of `Limits`, with a check of the key. The results have redacted keys, which it accepts."""
 
     def __init__(self, services: Services, limits: Limits) -> None:
         self._services = services
@@ -76,9 +78,10 @@ class LimitControls:
 
         usages = sorted(await self._store.limits.usage(limit=None), key=rank)
         end = offset + limit
+        redact = (await load_key_redactor(self._store)).redact
         return LimitPage(
-            limits=usages[offset:end],
-            overrides=overrides,
+            limits=[_redact_usage(usage, redact) for usage in usages[offset:end]],
+            overrides={redact(key): rule for key, rule in overrides.items()},
             total=len(usages),
             reached=sum(usage.is_full for usage in usages),
             next_offset=end if end < len(usages) else None,
@@ -99,20 +102,23 @@ class LimitControls:
             usage = await set_reason(self._limits, key, reason)
         else:
             usage = await self._limits.set(key, concurrency=concurrency, rate=rate, per=per, reason=reason)
-        return await self._note_if_unused(key, usage)
+        return await self._redact(await self._note_if_unused(key, usage))
 
     async def pause(self, text: str, *, reason: str | None = None) -> LimitUsage:
         key = await self.check_key(text)
-        return await self._note_if_unused(key, await self._limits.pause(key, reason=reason))
+        return await self._redact(await self._note_if_unused(key, await self._limits.pause(key, reason=reason)))
 
     async def resume(self, text: str) -> LimitUsage:
-        return await self._limits.resume(await self._find_override(text))
+        return await self._redact(await self._limits.resume(await self._find_override(text)))
 
     async def remove_cap(self, text: str) -> LimitUsage:
-        return await remove_cap(self._limits, await self._find_override(text))
+        return await self._redact(await remove_cap(self._limits, await self._find_override(text)))
 
     async def clear(self, text: str) -> LimitUsage:
-        return await self._limits.clear(await self._find_override(text))
+        return await self._redact(await self._limits.clear(await self._find_override(text)))
+
+    async def _redact(self, usage: LimitUsage) -> LimitUsage:
+        return _redact_usage(usage, (await load_key_redactor(self._store)).redact)
 
     async def check_key(self, text: str) -> str:
         """Return a key without the spaces around its name and its value.
@@ -173,7 +179,9 @@ class LimitControls:
         """Add and log a note if a tenant or a value has no runs, because it may be misspelled."""
         name, value = limit_name(key), limit_value(key)
         # A digest is copied from a list, and does not reveal which runs to look for.
-        if value is None or name in ("job", "queue") or is_digest(value) or await self._has_runs(key):
+        if value is None or is_digest(value) or is_redacted_key(key):
+            return usage
+        if name in ("job", "queue") or await self._has_runs(key):
             return usage
         if name == "tenant":
             note = f"Tenant {value!r} has no runs. The change applies to its future runs."
@@ -181,3 +189,21 @@ class LimitControls:
             note = f"This value of {name} has no runs that are running or due. The change applies to its future runs."
         logger.warning("%s", note)
         return replace(usage, notes=(*usage.notes, note))
+
+
+def _redact_usage(limit: LimitUsage, redact: Callable[[str], str]) -> LimitUsage:
+    key = redact(limit.key)
+    return replace(limit, key=key, notes=tuple(note.replace(limit.key, key) for note in limit.notes))
+
+
+def _redact_limit_keys(snapshot: RunSnapshot, redact: Callable[[str], str]) -> RunSnapshot:
+    order = snapshot.order
+    if order is not None and order.key is not None:
+        order = order._replace(key=redact(order.key))
+    return replace(
+        snapshot,
+        limits={redact(key): _redact_usage(limit, redact) for key, limit in snapshot.limits.items()},
+        holders={redact(key): holders for key, holders in snapshot.holders.items()},
+        heads={run_id: head._replace(order_key=redact(head.order_key)) for run_id, head in snapshot.heads.items()},
+        order=order,
+    )

@@ -296,8 +296,9 @@ async def get_history(ctx: RequestContext) -> Any:
     """Get the history of a run."""
     require(ctx.user, "payloads")
     run = await ctx.data.run(ctx.request.path_params["id"])
-    redactor = await ctx.redactor.for_run(run)
-    return [redactor.entry(entry) for entry in await ctx.runtime.runs.history(run.id)]
+    runs = ctx.runtime.runs
+    redactor = await ctx.redactor.for_run(run, await runs.steps(run.id), await runs.messages(run.id))
+    return [redactor.entry(entry) for entry in await runs.history(run.id)]
 
 
 async def get_logs(ctx: RequestContext) -> Any:
