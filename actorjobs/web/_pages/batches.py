@@ -85,5 +85,3 @@ async def _load_parent(ctx: RequestContext, batch: BatchInfo) -> BatchInfo | Non
     with suppress(RunNotFound):
         return await ctx.runtime.batches.get(batch.parent) if batch.parent else None
     return None
-
-
