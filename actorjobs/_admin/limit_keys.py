@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from actorjobs._codec.redaction import REDACTED
 from actorjobs._jobs.limits.secret_keys import LimitKeyRedactor, is_redacted_key, redact_key
 from actorjobs._model.run import Run
+from actorjobs._store.reports import LimitUsage
 from actorjobs._store.store import Store
 from actorjobs.errors import InvalidOption
 
@@ -46,3 +47,9 @@ async def restore_limit_keys(store: Store, runs: Iterable[Run]) -> list[Run]:
         return runs
     stored = {run.id: run.limits for run in await store.runs.get_existing(ids, omit_large=True)}
     return [replace(run, limits=stored.get(run.id, run.limits)) for run in runs]
+
+
+def redact_usage(limit: LimitUsage, redact: Callable[[str], str]) -> LimitUsage:
+    """Redact the key of a limit, also in its notes."""
+    key = redact(limit.key)
+    return replace(limit, key=key, notes=tuple(note.replace(limit.key, key) for note in limit.notes))

@@ -288,5 +288,5 @@ async def test_command_shows_the_end_of_a_pause(sqlite_url: str, capsys: pytest.
         with aj.tenant("acme"):
             await in_coroutine.dispatch("vendor")
         await harness.drain()
-        await print_limits(harness.runtime, await harness.runtime.limits.list(), as_json=False)
+        print_limits(await harness.runtime.limits.list(), as_json=False)
     assert "paused until" in capsys.readouterr().out

@@ -7,11 +7,11 @@ The dashboard, the admin API and the CLI all use `LimitControls`. Unlike them,
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from actorjobs._admin.limit_keys import load_key_redactor
+from actorjobs._admin.limit_keys import load_key_redactor, redact_usage
 from actorjobs._admin.limits import Limits, check_limit_name, remove_cap, set_reason, to_stored_key
 from actorjobs._engine.services import Services
 from actorjobs._jobs.limits.partition_key import is_digest, limit_name, limit_value
@@ -80,7 +80,7 @@ class LimitControls:
         end = offset + limit
         redact = (await load_key_redactor(self._store)).redact
         return LimitPage(
-            limits=[_redact_usage(usage, redact) for usage in usages[offset:end]],
+            limits=[redact_usage(usage, redact) for usage in usages[offset:end]],
             overrides={redact(key): rule for key, rule in overrides.items()},
             total=len(usages),
             reached=sum(usage.is_full for usage in usages),
@@ -118,7 +118,7 @@ class LimitControls:
         return await self._redact(await self._limits.clear(await self._find_override(text)))
 
     async def _redact(self, usage: LimitUsage) -> LimitUsage:
-        return _redact_usage(usage, (await load_key_redactor(self._store)).redact)
+        return redact_usage(usage, (await load_key_redactor(self._store)).redact)
 
     async def check_key(self, text: str) -> str:
         """Return a key without the spaces around its name and its value.
@@ -189,21 +189,3 @@ class LimitControls:
             note = f"This value of {name} has no runs that are running or due. The change applies to its future runs."
         logger.warning("%s", note)
         return replace(usage, notes=(*usage.notes, note))
-
-
-def _redact_usage(limit: LimitUsage, redact: Callable[[str], str]) -> LimitUsage:
-    key = redact(limit.key)
-    return replace(limit, key=key, notes=tuple(note.replace(limit.key, key) for note in limit.notes))
-
-
-def _redact_limit_keys(snapshot: RunSnapshot, redact: Callable[[str], str]) -> RunSnapshot:
-    order = snapshot.order
-    if order is not None and order.key is not None:
-        order = order._replace(key=redact(order.key))
-    return replace(
-        snapshot,
-        limits={redact(key): _redact_usage(limit, redact) for key, limit in snapshot.limits.items()},
-        holders={redact(key): holders for key, holders in snapshot.holders.items()},
-        heads={run_id: head._replace(order_key=redact(head.order_key)) for run_id, head in snapshot.heads.items()},
-        order=order,
-    )
