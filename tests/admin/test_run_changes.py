@@ -74,9 +74,10 @@ async def test_change_is_authorized_observed_and_audited(
     assert [(entry.action, entry.reason, entry.runs, entry.tenant) for entry in entries] == [
         (action, reason, 1, "acme"),
         (action, reason, None, "acme"),
+        (f"{action} details", reason, 1, "acme"),
         (f"{action} finished", None, 1, "acme"),
     ]
-    assert [entry.target.endswith(" by force") for entry in entries] == [True, False, False]
+    assert [entry.target.endswith(" by force") for entry in entries] == [True, False, False, False]
 
 
 async def test_policy_sees_the_large_payload_of_a_child(sqlite_url: str) -> None:

@@ -46,7 +46,7 @@ people = [
 import pathlib, actorjobs as aj
 from actorjobs._cli.deploy.dashboard import create_dashboard
 tokens = pathlib.Path("tokens.toml")
-tokens.write_text('[program]\\ntoken = "0123456789abcdef"')
+tokens.write_text('[program]\\ntoken = "0123456789abcdef"\\nrole = "operator"')
 
 async def main():
     async with aj.Runtime(store="sqlite:///runs.db", queues={"emails": 1}).client() as runtime:

@@ -48,6 +48,12 @@ class SubmissionStore(Repository):
         """Delete a claim that has no result."""
         connection.execute(delete(submissions).where(submissions.c.digest == digest, submissions.c.location.is_(None)))
 
+    @writes
+    def erase_queries(self, connection: Connection) -> None:
+        """Blank the locations that have a query string, which may be a search for a person. Repeats stay refused."""
+        conditions = submissions.c.namespace == self._context.namespace, submissions.c.location.contains("?")
+        connection.execute(update(submissions).where(*conditions).values(location=""))
+
     def _purge(self, connection: Connection, now: datetime) -> None:
         conditions = submissions.c.namespace == self._context.namespace, submissions.c.ends_at <= now
         digests = connection.scalars(select(submissions.c.digest).where(*conditions).limit(MAX_PURGED)).all()

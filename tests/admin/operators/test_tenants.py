@@ -12,7 +12,7 @@ import actorjobs as aj
 from actorjobs._admin.operators.tenants import TenantData
 from actorjobs._runtime.runtime import get_admin
 
-NOTHING = TenantData(runs=0, schedules=[], batches=0, shared_runs=0, messages=0)
+NOTHING = TenantData(run_ids=[], schedules=[], batches=0, shared_runs=0, messages=0)
 
 
 @aj.job("orders:ship")
@@ -45,7 +45,8 @@ async def test_export_includes_the_messages_for_future_runs(runtime: aj.Runtime)
 async def test_purge_deletes_the_records_of_one_tenant_without_callbacks(runtime: aj.Runtime) -> None:
     tenants = get_admin(runtime).tenants
     other = await tenants.find("globex")
-    assert other == TenantData(runs=1, schedules=["globex-daily"], batches=1, shared_runs=0, messages=1)
+    run_ids = [run.id for run in await runtime.runs.list(tenant="globex")]
+    assert other == TenantData(run_ids=run_ids, schedules=["globex-daily"], batches=1, shared_runs=0, messages=1)
 
     progress: list[tuple[int, int]] = []
     assert (await tenants.purge("acme", lambda *step: progress.append(step))).done == 1
@@ -69,5 +70,5 @@ async def test_purge_counts_the_batches_of_others_that_it_ends(runtime: aj.Runti
 
 @pytest.mark.parametrize("record", [{"schedules": ["daily"]}, {"batches": 1}, {"shared_runs": 1}, {"messages": 1}])
 def test_every_other_record_is_more_than_runs(record: dict[str, Any]) -> None:
-    assert replace(NOTHING, runs=1).has_only_runs
+    assert replace(NOTHING, run_ids=["a"]).has_only_runs
     assert not replace(NOTHING, **record).has_only_runs

@@ -33,6 +33,7 @@ def test_commands_are_audited_and_exported(cli: Cli, shell: Shell, monkeypatch: 
         ("pause", None, "acme"),
         ("export", None, "acme"),
         ("delete", None, None),
+        ("delete details", 3, None),
         ("delete finished", 3, None),
     ]
     assert {(entry["principal"], entry["via"]) for entry in entries} == {(pwd.getpwuid(os.getuid()).pw_name, "cli")}
@@ -40,7 +41,7 @@ def test_commands_are_audited_and_exported(cli: Cli, shell: Shell, monkeypatch: 
     assert cli("audit", "export", "--since", "2100-01-01")[1] == ""
     assert "a mistake" in cli("audit", "list", "--action", "cancel")[1]
     assert cli("audit", "purge", "--before", "1d", "--yes")[1] == "Deleted 0 audit entries.\n"
-    assert cli("audit", "purge", "--before", "now", "--yes")[1] == "Deleted 8 audit entries.\n"
+    assert cli("audit", "purge", "--before", "now", "--yes")[1] == "Deleted 9 audit entries.\n"
     assert [entry["action"] for entry in cli.json("audit", "list")] == ["purge"]
 
 

@@ -34,7 +34,7 @@ def find_errors(page: httpx.Response, form_id: str) -> dict[str, str]:
             {"at": "soon", "rate": "fast"},
             {"at": "5m", "rate": "100"},
         ),
-        ("/tenants", f"tenant-{b'acme'.hex()}-cap", {"rate": "-1", "per": "1m"}, {"rate": "1", "per": "60"}),
+        ("/tenants", f"tenant-{b'acme'.hex()}-set", {"rate": "-1", "per": "1m"}, {"rate": "1", "per": "60"}),
     ],
 )
 async def test_errors_appear_beside_their_fields(
@@ -54,7 +54,7 @@ async def test_errors_appear_beside_their_fields(
 
 async def test_error_from_below_keeps_the_dialog_open(shop: Shop) -> None:
     await shop.runtime.dispatch(order, Order(id=1), delay=3600, tenant="acme")
-    form_id = f"tenant-{b'acme'.hex()}-cap"
+    form_id = f"tenant-{b'acme'.hex()}-set"
     form = find_form(await shop.browser.get("/ops/jobs/tenants"), form_id)
     page = await form.submit(shop.browser, rate="5", per="0", reason="noisy")
     assert (page.status_code, find_form(page, form_id).values["reason"]) == (422, "noisy")

@@ -63,9 +63,10 @@ async def test_canceled_batch_is_not_shown_as_failed(runtime: aj.Runtime, client
     await wait_for_state(runtime, batch.id, "failed")
     assert "<span>canceled</span>" in await read(client, "/batches")
     page = await read(client, f"/batches/{batch.id}")
-    assert all(text in page for text in ("1 canceled.", "Undo cancellation", "undoes the cancellation"))
+    assert all(text in page for text in ("1 canceled.", "Undo cancellation"))
     assert not any(text in page for text in ("1 failed", "<span>failed", "Cancel remaining", "stay blocked"))
-    assert not re.search(r'class="primary"[^>]*do-retry', page)
+    assert "button primary" not in page
+    assert "undoes the cancellation" in await read(client, f"/batches/{batch.id}/retry")
 
 
 async def test_failed_callback_can_be_retried(runtime: aj.Runtime, client: httpx.AsyncClient) -> None:
@@ -75,7 +76,8 @@ async def test_failed_callback_can_be_retried(runtime: aj.Runtime, client: httpx
     page = await read(client, f"/batches/{batch.id}")
     assert all(text in page for text in ("1 callback failed.", "Retry 1", "The service is down."))
     outages.clear()
-    await client.post(f"/batches/{batch.id}/retry")
+    [token] = re.findall(r'name="preview" value="([^"]+)"', await read(client, f"/batches/{batch.id}/retry"))
+    await client.post(f"/batches/{batch.id}/retry", data={"preview": token})
     await wait_for_state(runtime, batch.id, "succeeded")
 
 
