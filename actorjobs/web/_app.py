@@ -502,7 +502,7 @@ def _handle_authentication_error(request: Request, error: Exception) -> Response
     # The cause goes only to the log, because the client is not authenticated.
     assert isinstance(error, ActorJobsError)
     logger.error("Cannot authenticate a request: %s", error)
-    message = "Authentication is temporarily unavailable. Try again later, or see the server log for the cause."
+    message = "The dashboard cannot authenticate requests at the moment. See the server log for the cause."
     return api.problem_response(503, message) if api.PREFIX in request.url.path else PlainTextResponse(message, 503)
 
 

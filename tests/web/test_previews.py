@@ -19,6 +19,7 @@ from actorjobs._store.admin import previews
 from actorjobs.web import Dashboard, User
 from tests.support.waiting import becomes
 from tests.web.conftest import Order, Shop, make_browser, order
+from tests.web.forms.support import find_form
 from tests.web.pages.test_pages import wait_for_operation
 
 CANCEL_ALL: dict[str, Any] = {"action": "cancel", "scope": "all", "q": "queue:orders"}
@@ -167,3 +168,14 @@ async def test_confirmation_on_another_dashboard_during_dispatches(
         assert f"{count} of {count} runs" in result
         assert "newer matching runs" in result
         assert await list_ids(first, "canceled") == set(dispatched["acme"][: int(count)])
+
+
+async def test_form_with_an_error_keeps_its_runs(shop: Shop) -> None:
+    previewed = {await add_order()}
+    form = find_form(await shop.browser.get("/ops/jobs/runs/bulk", params=CANCEL_ALL), "confirm")
+    await add_order()
+    failed = await form.submit(shop.browser, rate="2,5")
+    assert "Cancel 1 run" in failed.text
+    confirmed = await find_form(failed, "confirm").submit(shop.browser, rate="2.5")
+    assert "Left 1 newer matching run unchanged" in await wait_for_operation(shop, confirmed.headers["location"])
+    assert await list_ids(shop, "canceled") == previewed

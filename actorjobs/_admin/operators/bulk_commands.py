@@ -65,6 +65,10 @@ class BulkCommand:
         check_options({"rate": rate})
         return replace(self, plan=replace(self.plan, rate=rate))
 
+    def limit_to(self, run_ids: Sequence[str]) -> Self:
+        """Return this command for only the runs of an earlier preview."""
+        return replace(self, plan=replace(self.plan, run_ids=run_ids))
+
     async def apply(self, **changes: Any) -> BulkResult:
         """Apply the action to the runs that match now. `changes` replaces fields of the plan."""
         return await ACTIONS[self.action].apply_to_plan(self.runs, replace(self.plan, **changes), **self.options)

@@ -39,9 +39,14 @@ async def confirm_or_start_operation(ctx: RequestContext) -> Response:
     if ctx.request.method == "POST":
         return await _start_previewed(ctx, action, form)
     command = await actions.build_command(ctx, action)
+    query = form_value(form, "q") or ""
+    path = _build_preview_path(action, query)
+    # A form that is shown again with an error must not come back with more runs.
+    earlier = await load_preview(ctx, path, ctx.render.failed_values) if ctx.render.failed_values else None
+    if earlier is not None:
+        command = command.limit_to(earlier)
     preview = await command.preview(max_runs=MAX_PREVIEWED_RUNS)
     dead_letters = await command.count_dead_letters() if action.name == "cancel" else DeadLetters()
-    query = form_value(form, "q") or ""
     return await ctx.render.page(
         "bulk.html",
         action=action.name,
@@ -57,7 +62,7 @@ async def confirm_or_start_operation(ctx: RequestContext) -> Response:
         notes=preview.notes if action.name == "delete" else (),
         sparing_search=actions.spare_dead_letters(query, action.criteria["state"]),
         at=form_value(form, "at") or "",
-        token=await save_preview(ctx, _build_preview_path(action, query), preview.ids),
+        token=await save_preview(ctx, path, preview.ids),
     )
 
 
