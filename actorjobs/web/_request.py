@@ -42,7 +42,8 @@ class RequestContext:
         self.has_session = has_session
         self.data = Queries(state.runtime, state.cache, self.scope)
         self.redactor = UserRedactor(state, self.data, user)
-        self.render = Renderer(state, request, self.data, user, has_session=has_session, forms=forms or PageForms())
+        self.forms = forms or PageForms()
+        self.render = Renderer(state, request, self.data, user, has_session=has_session, forms=self.forms)
         self.zone = None if via == "api" else self.render.zone
         self.search = RunSearch(state, self.data, self.redactor, user, self.zone)
         self._form: Mapping[str, Sequence[str]] | None = None

@@ -149,8 +149,7 @@ async def test_support_user_answers_an_approval_only_with_the_send_permission(us
     assert 'name="field.amount"' in await support.text(f"/runs/{run.id}")
     form = await read_form(support, run) | {"field.signature": SIGNATURE}
     invalid = await support.post(f"/runs/{run.id}/messages", 422, **form, **{"field.amount": "2.5"})
-    assert re.search(r'role="alert">Input should be a valid integer', invalid.text)
-    assert 'value="2.5"' in invalid.text
+    assert re.search(r'role="alert">payload.amount: Input should be a valid integer', invalid.text)
     assert await support.runtime.runs.messages(run.id) == []
 
     await support.post(f"/runs/{run.id}/messages", **form, **{"field.amount": "25"})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import orjson
 
@@ -80,11 +80,23 @@ def _is_edited_in_place(edited: Sequence[Any], shown: Sequence[Any], positions: 
     """Return `True` if only one item differs, and it cannot be mistaken for another item."""
     if len(edited) != len(shown):
         return False
-    changes = [(new, old) for new, old in zip(map(_dump, edited), map(_dump, shown), strict=True) if new != old]
+    changes = [(new, old) for new, old in zip(edited, shown, strict=True) if _dump(new) != _dump(old)]
     if len(changes) != 1:
         return False
     [(new, old)] = changes
-    return new not in positions and len(positions[old]) == 1
+    # Any text may be what identifies the item. With another URL, its key would go to another endpoint.
+    if _has_mask(new) and _keep_texts(new) != _keep_texts(old):
+        return False
+    return _dump(new) not in positions and len(positions[_dump(old)]) == 1
+
+
+def _keep_texts(value: Any) -> Any:
+    """Replace each number and flag in a value with `None`."""
+    if isinstance(value, dict):
+        return {key: _keep_texts(item) for key, item in cast("Mapping[str, Any]", value).items()}
+    if isinstance(value, list):
+        return [_keep_texts(item) for item in cast("Sequence[Any]", value)]
+    return value if isinstance(value, str) else None
 
 
 def _require_unmasked(value: Any, path: Path) -> Any:

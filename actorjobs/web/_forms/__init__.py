@@ -1,7 +1,7 @@
 """The rules that all POST forms of the dashboard share.
 
-A template writes a form with `ui.form` or `ui.dialog`, and its inputs with `ui.field` and
-`ui.checkbox`. A handler reads the inputs, acts, and returns a redirect:
+A template writes a form with `ui.form` or `ui.dialog`, and its inputs with `ui.field`,
+`ui.checkbox` or `ui.entry`. A handler reads the inputs, acts, and returns a redirect:
 
     with FieldReader(await ctx.form()) as fields:
         concurrency = fields.integer("concurrency")

@@ -13,10 +13,14 @@ T = TypeVar("T")
 
 
 class InvalidFields(InvalidOption):
-    """Some fields of a form are invalid. `errors` has a message for each field's name."""
+    """Some fields of a form are invalid.
 
-    def __init__(self, errors: Mapping[str, str]) -> None:
-        super().__init__(" ".join(errors.values()))
+    `errors` has a message for each field's name, where an empty name stands for the whole
+    form. `summary` replaces these messages if the form cannot be shown again.
+    """
+
+    def __init__(self, errors: Mapping[str, str], *, summary: str | None = None) -> None:
+        super().__init__(summary or " ".join(errors.values()))
         self.errors = errors
 
 

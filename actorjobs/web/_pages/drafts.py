@@ -17,7 +17,7 @@ from actorjobs._jobs.versions.payloads import needs_upcast
 from actorjobs._model.run import RAW_VERSION, Run
 from actorjobs._runtime.runtime import get_admin, get_definitions
 from actorjobs.errors import PayloadInvalid
-from actorjobs.web._pages.forms import decode_payload
+from actorjobs.web._pages.payload_form import decode_payload
 from actorjobs.web._request import RequestContext
 
 

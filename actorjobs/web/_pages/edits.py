@@ -5,11 +5,10 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from actorjobs._admin.operators.bulk_operations import ACTIONS
-from actorjobs.errors import PayloadInvalid
 from actorjobs.web import _actions as actions
 from actorjobs.web._http import form_value
 from actorjobs.web._pages.drafts import load_draft, replay_edited
-from actorjobs.web._pages.forms import PayloadForm
+from actorjobs.web._pages.payload_form import PayloadForm
 from actorjobs.web._pages.runs import check_editable
 from actorjobs.web._request import RequestContext
 
@@ -28,27 +27,19 @@ async def edit_and_replay(ctx: RequestContext) -> Response:
         original=draft.payload,
     )
     submitted = await ctx.form() if ctx.request.method == "POST" else None
-    reason = form_value(submitted or {}, "reason")
     # The flag never depends on the run's state, which may have changed since the form was opened.
     flags = actions.read_flags(ctx.query_as_form() if submitted is None else submitted)
     options = actions.parse_flags(ctx, flags, ACTIONS["replay"].flags, "replay")
-    view = form.view()
     if submitted is not None:
-        try:
+        reason = form_value(submitted, "reason")
+        with form.attribute_errors(draft.redactor.text):
             new, notes = await replay_edited(ctx, draft, lambda: form.read(submitted), reason=reason, **options)
-            return await actions.redirect_with_notes(
-                ctx, f"/runs/{new.id}", action="replay", target=f"run {new.id}", notes=notes
-            )
-        except PayloadInvalid as error:
-            view = form.view(submitted, error, draft.redactor.text)
+        return await actions.redirect_with_notes(
+            ctx, f"/runs/{new.id}", action="replay", target=f"run {new.id}", notes=notes
+        )
     recovery = await ctx.data.recovery(run)
-    check_editable(run, recovery, flags)
+    if not ctx.forms.has_failed("edit"):  # A refused edit stays on the page, even if the run has changed since.
+        check_editable(run, recovery, flags)
     return await ctx.render.page(
-        "edit.html",
-        run=run,
-        recovery=recovery,
-        flag=next(iter(flags), None),
-        view=view,
-        reason=reason or "",
-        error_message=view.error_message or draft.warning,
+        "edit.html", run=run, recovery=recovery, flag=next(iter(flags), None), form=form, warning=draft.warning
     )

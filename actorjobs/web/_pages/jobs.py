@@ -13,9 +13,8 @@ from actorjobs._runtime.runtime import get_admin, get_definitions
 from actorjobs._store.records import AttemptStats
 from actorjobs._store.schema.tables import DURATION_BUCKETS
 from actorjobs._store.search.statistics import quantile
-from actorjobs.errors import PayloadInvalid
 from actorjobs.web._auth.permissions import require
-from actorjobs.web._pages.forms import PayloadForm, decode_payload
+from actorjobs.web._pages.payload_form import PayloadForm, decode_payload
 from actorjobs.web._render.redaction import strip_secret_defaults
 from actorjobs.web._request import RequestContext
 
@@ -63,15 +62,12 @@ async def show_job(ctx: RequestContext) -> Response:
     """Render a job with its dispatch form, or dispatch the submitted payload."""
     definition = get_definitions(ctx.runtime)[ctx.request.path_params["name"]]
     form = PayloadForm(definition.payload.codec, definition.hidden_fields, ctx.render.zone)
-    view = form.view()
     if ctx.request.method == "POST":
         require(ctx.user, "dispatch")
         submitted = await ctx.form()
-        try:
+        with form.attribute_errors():
             envelope = build_envelope_by_name(definition, decode_payload(definition, form.read(submitted)))
             [run] = await get_admin(ctx.runtime).dispatcher.dispatch(ctx.runtime, [envelope])
-            return ctx.render.redirect(f"/runs/{run.id}")
-        except PayloadInvalid as error:
-            view = form.view(submitted, error)
+        return ctx.render.redirect(f"/runs/{run.id}")
     schema = strip_secret_defaults(definition.payload.codec.json_schema(), definition.hidden_fields)
-    return await ctx.render.page("job.html", job=definition, schema=schema, view=view, error_message=view.error_message)
+    return await ctx.render.page("job.html", job=definition, schema=schema, form=form)

@@ -16,10 +16,10 @@ from actorjobs._admin.operators.entries import find_message_codec
 from actorjobs._model.durable import MessageState, StepRecord
 from actorjobs._model.run import Run
 from actorjobs._runtime.runtime import get_definitions
-from actorjobs.errors import PayloadInvalid, ResultInvalid, RunStateConflict
+from actorjobs.errors import RunStateConflict
 from actorjobs.web._auth.permissions import require
 from actorjobs.web._http import form_value
-from actorjobs.web._pages.forms import FormView, PayloadForm
+from actorjobs.web._pages.payload_form import PayloadForm
 from actorjobs.web._request import RequestContext
 
 MAX_FORMS: Final = 10
@@ -34,8 +34,13 @@ class MessageForm:
     """
 
     name: str
-    key: str | None
-    view: FormView
+    key: str
+    payload: PayloadForm
+
+    @property
+    def id(self) -> str:
+        """The ID of the dialog, which stays the same when the run's other waits end."""
+        return self.key.replace("dashboard:", "send-")
 
 
 def find_awaited_messages(open_entries: Sequence[StepRecord]) -> dict[str, str]:
@@ -53,7 +58,7 @@ def build_message_forms(ctx: RequestContext, run: Run, awaited: Mapping[str, str
     if "send" not in ctx.user.permissions:
         return []
     return [
-        MessageForm(name=name, key=key, view=_build_form(ctx, _find_codec(ctx, run, name)).view())
+        MessageForm(name=name, key=key, payload=_build_form(ctx, _find_codec(ctx, run, name)))
         for name, key in list(awaited.items())[:MAX_FORMS]
     ]
 
@@ -68,7 +73,7 @@ def _find_codec(ctx: RequestContext, run: Run, name: str) -> codec.TypeCodec | N
 
 
 async def send_message(ctx: RequestContext) -> Response:
-    """Send a message to a run, or render the form again if the message is invalid."""
+    """Send a message to a run."""
     require(ctx.user, "send")
     run = await ctx.data.run(ctx.request.path_params["id"])
     submitted = await ctx.form()
@@ -78,14 +83,11 @@ async def send_message(ctx: RequestContext) -> Response:
         await _check_unanswered(ctx, run, name, key)
     declared = _find_codec(ctx, run, name)
     form = _build_form(ctx, declared)
-    try:
+    with form.attribute_errors():
         value = form.read(submitted)
         if declared is not None:
             value = declared.decode(codec.encode(value))  # The inputs have field names instead of aliases.
         await ctx.runtime.runs.send(run.id, name, value, key=key)
-    except (PayloadInvalid, ResultInvalid) as error:
-        rejected = MessageForm(name=name, key=key, view=form.view(submitted, error))
-        return await ctx.render.page("message.html", run=run, form=rejected, error_message=rejected.view.error_message)
     return ctx.render.redirect(f"/runs/{run.id}")
 
 

@@ -13,17 +13,19 @@ from zoneinfo import ZoneInfo
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from jinja2 import Environment, PackageLoader, StrictUndefined
 from pydantic import AwareDatetime, BaseModel, ConfigDict, Field, NaiveDatetime, create_model
 
-from actorjobs._admin.operators.entries import EntryInvalid
+from actorjobs._admin.operators.entries import EntryInvalid, Problem
 from actorjobs._codec import TypeCodec
 from actorjobs._codec.redaction import REDACTED, Redactor
-from actorjobs.errors import PayloadInvalid
-from actorjobs.web._pages.forms import PayloadForm
+from actorjobs.errors import InvalidOption, PayloadInvalid
+from actorjobs.web._app import _load_templates
+from actorjobs.web._forms.fields import InvalidFields
+from actorjobs.web._pages.payload_form import PayloadForm
+from actorjobs.web._render.form_state import PageForms
 from tests.web.form_reader import FormReader
 
-TEMPLATES = Environment(loader=PackageLoader("actorjobs.web"), autoescape=True, undefined=StrictUndefined)
+TEMPLATES = _load_templates()
 
 
 class Color(Enum):
@@ -48,8 +50,10 @@ def open_form(annotation: Any, stored: Any = None) -> PayloadForm:
 
 
 def read_inputs(form: PayloadForm) -> dict[str, list[str]]:
-    macros: Any = TEMPLATES.get_template("payload_form.html").module
-    return {name: [text] for name, text in FormReader(str(macros.fields(form.view()))).inputs.items()}
+    forms = PageForms()
+    ui = TEMPLATES.get_template("macros.html").make_module({"forms": forms})
+    macros: Any = TEMPLATES.get_template("payload_form.html").make_module({"forms": forms, "ui": ui})
+    return {name: [text] for name, text in FormReader(str(macros.fields(form))).inputs.items()}
 
 
 def enter(annotation: Any, text: str, stored: Any = None) -> Any:
@@ -165,14 +169,23 @@ def test_each_error_is_beside_its_field() -> None:
 
     form = open_form(Payload, {"plan": "legacy", "seats": 1, "lines": []})
     submitted = read_inputs(form) | {"field.seats": ["abc"], "field.lines": ['[{"prise": 1}]']}
-    with pytest.raises(EntryInvalid) as caught:
+    with pytest.raises(InvalidFields) as caught, form.attribute_errors():
         form.read(submitted)
-    assert [(field.text, field.errors) for field in form.view(submitted, caught.value).fields] == [
-        ('"legacy"', ["Input should be 'free' or 'pro'"]),
-        ("abc", ["Input should be a valid integer, unable to parse string as an integer"]),
-        ('[{"prise": 1}]', ["[0].prise: There is no such field. Did you mean 'price'?"]),
-        ("", []),
+    assert [(field.text, caught.value.errors.get(field.name)) for field in form.list_fields(submitted)] == [
+        ('"legacy"', "Input should be 'free' or 'pro'"),
+        ("abc", "Input should be a valid integer, unable to parse string as an integer"),
+        ('[{"prise": 1}]', "[0].prise: There is no such field. Did you mean 'price'?"),
+        ("", None),
     ]
+
+
+@pytest.mark.parametrize("error", [EntryInvalid(Problem(("price",), "Bad hunter2")), InvalidOption("Bad hunter2")])
+def test_errors_are_redacted(error: Exception) -> None:
+    form = open_form(Line)
+    with pytest.raises(InvalidFields) as caught, form.attribute_errors(lambda text: text.replace("hunter2", REDACTED)):
+        raise error
+    assert list(caught.value.errors.values()) == [f"Bad {REDACTED}"]
+    assert str(caught.value).endswith(f"Bad {REDACTED}")
 
 
 def test_input_of_a_removed_field_is_refused() -> None:
@@ -185,7 +198,8 @@ def test_input_of_a_removed_field_is_refused() -> None:
     [
         ("ab", "b", "1"),
         ("ab", "ba", "10"),
-        ("ab", "ac", "01"),
+        ("ab", "ac", None),
+        ("a", "c", None),
         ("ab", "bc", None),
         ("ab", "abc", None),
         ("aa", "a", None),
@@ -201,6 +215,19 @@ def test_secret_stays_with_its_item(stored_urls: str, edited_urls: str, expected
     else:
         expected = [{"url": url, "api_key": f"key-{key}"} for url, key in zip(edited_urls, expected_keys, strict=True)]
         assert enter(list[dict[str, str]], text, stored) == expected
+
+
+@pytest.mark.parametrize("changes", [{"retries": 5}, {"is_active": False}, {"url": "b", "api_key": "key-of-b"}])
+def test_item_is_editable_if_its_secret_is_certain(changes: dict[str, Any]) -> None:
+    item = {"url": "a", "api_key": "key-of-a", "retries": 1, "is_active": True}
+    text = json.dumps([item | {"api_key": REDACTED} | changes])
+    assert enter(list[dict[str, Any]], text, [item]) == [item | changes]
+
+
+def test_nested_text_identifies_an_item() -> None:
+    text = json.dumps([{"target": {"hosts": ["b"]}, "api_key": REDACTED}])
+    with pytest.raises(EntryInvalid, match="masked secret"):
+        enter(list[dict[str, Any]], text, [{"target": {"hosts": ["a"]}, "api_key": "key-of-a"}])
 
 
 def test_partly_masked_text_cannot_be_edited() -> None:

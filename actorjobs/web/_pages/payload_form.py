@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import tzinfo
 from typing import Any, Final, cast
@@ -16,7 +17,8 @@ from actorjobs._admin.operators.shapes import Schema, Shape, build_schema
 from actorjobs._codec.invalid_values import format_path
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.payloads import ModelPayload
-from actorjobs.errors import ActorJobsError, PayloadInvalid
+from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
+from actorjobs.web._forms.fields import InvalidFields
 from actorjobs.web._pages.inputs import Input, normalize_line_breaks
 from actorjobs.web._render.redaction import strip_secret_defaults
 
@@ -27,21 +29,12 @@ MAX_FIELD_ERRORS: Final = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Field:
-    """An input as it is rendered, with its current text and its errors."""
+    """An input as it is rendered, with its current text."""
 
     name: str
     label: str
     input: Input
     text: str
-    errors: Sequence[str]
-
-
-@dataclass(frozen=True, slots=True)
-class FormView:
-    """The fields of a form, and the error to show above them."""
-
-    fields: Sequence[Field]
-    error_message: str | None
 
 
 class PayloadForm:
@@ -112,38 +105,37 @@ class PayloadForm:
             raise EntryInvalid(*problems)
         return value
 
-    def view(
-        self,
-        submitted: Mapping[str, Sequence[str]] | None = None,
-        error: ActorJobsError | None = None,
-        redact: Callable[[str], str] = str,
-    ) -> FormView:
-        """Return the fields to render, with the submitted texts and the error that they caused."""
-        errors: defaultdict[str | None, list[str]] = defaultdict(list)
-        if isinstance(error, EntryInvalid):
-            for problem in error.problems:
-                name, message = self._locate(problem)
-                errors[name].append(redact(message))
-        elif error is not None:
-            errors[None].append(redact(str(error)))
-        fields = [
+    def list_fields(self, submitted: Mapping[str, Sequence[str]] | None) -> list[Field]:
+        """Return the fields to render, with the submitted texts if the form has failed."""
+        return [
             Field(
                 name=name,
                 label=str(input_.path[0]) if input_.path else name.capitalize(),
                 input=input_,
                 text=_get_text(submitted or {}, name, input_),
-                errors=errors[name][:MAX_FIELD_ERRORS],
             )
             for name, input_ in self._inputs.items()
         ]
-        if error is None:
-            return FormView(fields, None)
-        return FormView(fields, "; ".join(errors[None][:MAX_FIELD_ERRORS]) or "Correct the marked fields.")
 
-    def _locate(self, problem: Problem) -> tuple[str | None, str]:
-        """Return the name of the input that has a problem, if any, and the message to show."""
-        name = next((name for name, item in self._inputs.items() if problem.path[: len(item.path)] == item.path), None)
-        inner_path = problem.path if name is None else problem.path[len(self._inputs[name].path) :]
+    @contextmanager
+    def attribute_errors(self, redact: Callable[[str], str] = str) -> Generator[None]:
+        """Redact an error about the submitted value, and show each of its problems next to its field."""
+        try:
+            yield
+        except EntryInvalid as error:
+            messages: defaultdict[str, list[str]] = defaultdict(list)
+            for problem in error.problems:
+                name, message = self._locate(problem)
+                messages[name].append(message)
+            errors = {name: redact("; ".join(texts[:MAX_FIELD_ERRORS])) for name, texts in messages.items()}
+            raise InvalidFields(errors, summary=redact(str(error))) from None
+        except (PayloadInvalid, ResultInvalid, InvalidOption) as error:
+            raise InvalidFields({"": redact(str(error))}) from None
+
+    def _locate(self, problem: Problem) -> tuple[str, str]:
+        """Return the name of the input that has a problem, or an empty name, and the message to show."""
+        name = next((name for name, item in self._inputs.items() if problem.path[: len(item.path)] == item.path), "")
+        inner_path = problem.path[len(self._inputs[name].path) :] if name else problem.path
         location = format_path("", inner_path).removeprefix(".")
         return name, f"{location}: {problem.message}" if location else problem.message
 
