@@ -61,7 +61,7 @@ async def test_edit_survives_a_refused_mask_and_a_conflict(page: Page, runtime: 
     await accounts.fill(shown)
     await runtime.runs.replay(run.id)
     await number.press("Enter")
-    await expect(page.locator("form > [role=alert]")).to_contain_text("replayed")
+    await expect(page.locator("form > [role=alert]")).to_contain_text("has superseded it")
     await expect(number).to_have_value("5")
     await expect(page.get_by_label("Reason")).to_have_value("a wrong number")
 
