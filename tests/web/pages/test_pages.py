@@ -379,7 +379,8 @@ async def test_dead_letter_is_replayed_with_a_corrected_payload(shop: Shop) -> N
     assert SECRET not in page
     fields: dict[str, Any] = {"field.id": "four", "field.email": "ann@example.org", "reason": "a typo"}
     fields |= {"field.pin": "••••••", "field.day": "2026-12-24"}
-    rejected = (await shop.post(f"/runs/{run.id}/edit", 422, **fields)).text
+    hidden = {"_form": "edit", "back": f"/ops/jobs/runs/{run.id}/edit"}
+    rejected = (await shop.post(f"/runs/{run.id}/edit", 422, **fields | hidden)).text
     missing = [
         fragment
         for fragment in ("valid integer", "four", "ann@example.org", "2026-12-24", "a typo")
