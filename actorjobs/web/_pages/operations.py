@@ -42,7 +42,7 @@ async def confirm_or_start_operation(ctx: RequestContext) -> Response:
     query = form_value(form, "q") or ""
     path = _build_preview_path(action, query)
     # A form that is shown again with an error must not come back with more runs.
-    earlier = await load_preview(ctx, path, ctx.render.failed_values) if ctx.render.failed_values else None
+    earlier = None if ctx.forms.failed is None else await load_preview(ctx, path, ctx.forms.failed.values or {})
     if earlier is not None:
         command = command.limit_to(earlier)
     preview = await command.preview(max_runs=MAX_PREVIEWED_RUNS)

@@ -42,11 +42,6 @@ class Renderer:
         """The browser's time zone, from its cookie."""
         return parse_time_zone(unquote(self._request.cookies.get("actorjobs_zone", "")))
 
-    @property
-    def failed_values(self) -> Mapping[str, Sequence[str]] | None:
-        """The submitted values, if the page is rendered to show a failed form again."""
-        return None if self._forms.failed is None else self._forms.failed.values
-
     def clock(self, at: datetime, *, short: bool = False) -> str:
         """Format a time in the browser's time zone, without seconds if `short`."""
         return format_clock(at, datetime.now(UTC), self.zone, short=short)
