@@ -42,10 +42,10 @@ async def list_queues(runtime: Runtime, as_json: JsonOption = False) -> None:
     A waiting run is also "ready" once it is due.
 
     The "concurrency" column is per worker process. It shows the value from `queues scale`,
-    or else the values that the workers use, or else the value that the application declares.
+    or else the values that active workers use, or else the value that the application declares.
     """
     queues = await runtime.queues.list()
-    _print_queues(runtime, queues, as_json, await get_admin(runtime).reports.workers())
+    _print_queues(runtime, queues, as_json, await get_admin(runtime).reports.active_workers())
 
 
 @app.command()
@@ -136,7 +136,7 @@ def _format_concurrency(runtime: Runtime, queue: QueueInfo, workers: Sequence[Wo
     """Return the operator's override, or else the values that workers use, or else the declared value."""
     if queue.concurrency is not None:
         return f"{queue.concurrency} (overridden)"
-    served = [worker.metadata.queues for worker in workers if worker.metadata is not None and not worker.is_dead]
+    served = [worker.metadata.queues for worker in workers if worker.metadata is not None]
     in_use = sorted({queues[queue.name] for queues in served if queue.name in queues})
     if in_use:
         return ", ".join(map(str, in_use))

@@ -24,6 +24,7 @@ from actorjobs._support.sequences import batched
 
 ALL = RunFilter()
 MAX_GROUPS = 200
+"""The number of groups on a page."""
 MAX_INSPECTED = 100
 """The number of dead letters to inspect in a group whose newest dead letter cannot be retried."""
 _TIME_DIGITS = 8
@@ -46,6 +47,20 @@ _GROUP_COUNTS = _GroupCount.select(
 ).group_by(runs.c.error_group)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ErrorGroupPage:
+    """A page of error groups.
+
+    Attributes:
+        total: The number of groups on all pages.
+        next_offset: The offset of the next page, or `None` on the last page.
+    """
+
+    groups: Sequence[ErrorGroup]
+    total: int
+    next_offset: int | None
+
+
 class ErrorGroups(Repository):
     """The error group repository, available as `store.errors`."""
 
@@ -53,14 +68,18 @@ class ErrorGroups(Repository):
         super().__init__(context)
         self.transactions = context.requests
 
+    async def list(self, group_id: str | None = None) -> Sequence[ErrorGroup]:
+        """List the `MAX_GROUPS` largest groups."""
+        return (await self.list_page(group_id, ALL, 0)).groups
+
     @reads
-    def list(self, connection: Connection, group_id: str | None = None, among: RunFilter = ALL) -> Sequence[ErrorGroup]:
+    def list_page(self, connection: Connection, group_id: str | None, among: RunFilter, offset: int) -> ErrorGroupPage:
         """List the groups of dead-lettered and retrying runs, largest first.
 
         Without a filter, this reads only an index and a few runs per group.
 
         Returns:
-            Up to `MAX_GROUPS` groups.
+            Up to `MAX_GROUPS` groups, starting at `offset`.
         """
         conditions = [build_condition(self._context, among), as_indexed(LISTED_SQL), runs.c.error_group.is_not(None)]
         if group_id is not None:
@@ -77,7 +96,8 @@ class ErrorGroups(Repository):
                 if state is RunState.DEAD_LETTERED:
                     newest_dead[row.error_group] = row.newest_id
 
-        largest = sorted(counts, key=lambda group: -counts[group].total())[:MAX_GROUPS]
+        end = offset + MAX_GROUPS
+        largest = sorted(counts, key=lambda group: (-counts[group].total(), group))[offset:end]
         oldest = {group: min(ids[group]) for group in largest}
         newest = {group: max(ids[group]) for group in largest}
         query = self._context.listed_runs.where(runs.c.id.in_({*oldest.values(), *newest.values()}))
@@ -99,7 +119,7 @@ class ErrorGroups(Repository):
             newest_run = failed.get(newest[group])
             if oldest_run is not None and newest_run is not None:
                 groups.append(_build_group(group, counts[group], oldest_run, newest_run, remedies.get(group, ())))
-        return groups
+        return ErrorGroupPage(groups=groups, total=len(counts), next_offset=end if end < len(counts) else None)
 
     def _find_remedies(
         self, connection: Connection, samples: Mapping[str, Sequence[str]]

@@ -453,11 +453,7 @@ async def list_limits(ctx: RequestContext) -> Any:
     limit = parse_int(ctx.query("limit", str(LIMITS_PAGE_SIZE)))
     offset = parse_int(ctx.query("offset", "0"))
     page = await get_admin(ctx.runtime).limit_controls.list_page(limit=limit, offset=offset)
-    response = json_response(page.limits)
-    if page.next_offset is not None:
-        next_url = ctx.render.url(f"{PREFIX}/limits", limit=str(limit), offset=str(page.next_offset))
-        response.headers["link"] = f'<{next_url}>; rel="next"'
-    return response
+    return _respond_with_page(ctx, "/limits", page.limits, page.next_offset, limit=str(limit))
 
 
 async def update_limit(ctx: RequestContext) -> Any:
@@ -500,8 +496,23 @@ async def delete_schedule(ctx: RequestContext) -> None:
 
 
 async def list_error_groups(ctx: RequestContext) -> Any:
-    """List dead-lettered and retrying runs, grouped by cause."""
-    return await load_error_groups(ctx)
+    """List dead-lettered and retrying runs, grouped by cause, largest group first.
+
+    If there are more groups, the `Link` header has the URL of the next page.
+    """
+    page = await load_error_groups(ctx, parse_int(ctx.query("offset", "0")))
+    return _respond_with_page(ctx, "/errors", page.groups, page.next_offset)
+
+
+def _respond_with_page(
+    ctx: RequestContext, path: str, items: Sequence[object], next_offset: int | None, **query: str
+) -> Response:
+    """Return a JSON array, with the URL of any next page in the `Link` header."""
+    response = json_response(items)
+    if next_offset is not None:
+        next_url = ctx.render.url(PREFIX + path, **query, offset=str(next_offset))
+        response.headers["link"] = f'<{next_url}>; rel="next"'
+    return response
 
 
 async def list_audit_entries(ctx: RequestContext) -> Any:
@@ -527,6 +538,7 @@ _LIMITS_QUERY: Final = {
     "limit": ("integer", "The page size, from 1 to 10,000. The default is 100."),
     "offset": ("integer", "The number of limits to skip."),
 }
+_ERRORS_QUERY: Final = {"offset": ("integer", "The number of error groups to skip.")}
 _TENANTS_QUERY: Final = {
     "limit": ("integer", "The page size, from 1 to 10,000. The default is 50."),
     "offset": ("integer", "The number of tenants to skip."),
@@ -559,7 +571,7 @@ ENDPOINTS: Final[Sequence[Endpoint]] = (
     Endpoint("GET", "/tenants", list_tenants, TenantPage, query=_TENANTS_QUERY),
     Endpoint("GET", "/schedules", list_schedules, list[ScheduleInfo]),
     Endpoint("DELETE", "/schedules/{name}", delete_schedule, None),
-    Endpoint("GET", "/errors", list_error_groups, list[ErrorGroup]),
+    Endpoint("GET", "/errors", list_error_groups, list[ErrorGroup], query=_ERRORS_QUERY),
     Endpoint("GET", "/audit", list_audit_entries, AuditList, query=_AUDIT_QUERY),
     Endpoint("GET", "/openapi.json", get_openapi, dict[str, Any]),
 )

@@ -11,10 +11,10 @@ from typing import Final
 
 from starlette.responses import Response
 
-from actorjobs._store.admin.error_groups import HALF_AN_HOUR
-from actorjobs._store.reports import ErrorGroup
+from actorjobs._store.admin.error_groups import HALF_AN_HOUR, ErrorGroupPage
 from actorjobs._store.search.statistics import bucket_starts
 from actorjobs.errors import RunNotFound
+from actorjobs.web._http import parse_int
 from actorjobs.web._pages.run_table import build_rows
 from actorjobs.web._render import charts
 from actorjobs.web._render.formatting import plural
@@ -28,20 +28,23 @@ MAX_RUNS: Final = 20
 _GROUP_ID = re.compile("[0-9a-f]{16}")
 
 
-async def load_error_groups(ctx: RequestContext) -> list[ErrorGroup]:
-    """Return the error groups in the user's scope, with redacted messages."""
-    groups = await ctx.data.errors()
-    redacted = {run.id: run for run in await ctx.redactor.redact(await ctx.data.examples(groups))}
-    return [
+async def load_error_groups(ctx: RequestContext, offset: int = 0) -> ErrorGroupPage:
+    """Return a page of the error groups in the user's scope, with redacted messages."""
+    page = await ctx.data.errors(offset)
+    redacted = {run.id: run for run in await ctx.redactor.redact(await ctx.data.examples(page.groups, offset))}
+    groups = [
         replace(group, error=run.errors[-1])
-        for group in groups
+        for group in page.groups
         if (run := redacted.get(group.example)) is not None and run.errors
     ]
+    return replace(page, groups=groups)
 
 
 async def list_error_groups(ctx: RequestContext) -> Response:
-    """Render the error groups with charts of the last 24 hours."""
-    groups = await load_error_groups(ctx)
+    """Render a page of error groups with charts of the last 24 hours."""
+    offset = parse_int(ctx.query("offset", "0"))
+    page = await load_error_groups(ctx, offset)
+    groups = page.groups
     now = await ctx.data.now()
     scope = ctx.scope
     recent = await ctx.state.cache.recent(
@@ -56,7 +59,8 @@ async def list_error_groups(ctx: RequestContext) -> Response:
     ]
     return await ctx.render.page(
         "errors.html",
-        groups=groups,
+        page=page,
+        offset=offset,
         ungrouped=max(await ctx.data.count_dead_letters() - sum(group.dead_lettered for group in groups), 0),
         new_ids={group.id for group in groups if now - group.first_at < NEW_GROUP_AGE},
         sparklines={group_id: _draw_chart(series) for group_id, series in counts.items()},

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import Final
 
 import orjson
 from starlette.responses import Response
@@ -21,8 +20,6 @@ from actorjobs.web._auth.permissions import require
 from actorjobs.web._http import form_value
 from actorjobs.web._pages.forms import FormView, PayloadForm
 from actorjobs.web._request import RequestContext
-
-MAX_FORMS: Final = 10
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +51,7 @@ def build_message_forms(ctx: RequestContext, run: Run, awaited: Mapping[str, str
         return []
     return [
         MessageForm(name=name, key=key, view=_build_form(ctx, _find_codec(ctx, run, name)).view())
-        for name, key in list(awaited.items())[:MAX_FORMS]
+        for name, key in awaited.items()
     ]
 
 

@@ -103,13 +103,13 @@ class UserRedactor:
         return await asyncio.to_thread(lambda: [redactors.redact_schedule(schedule) for schedule in schedules])
 
     async def redact_journal(
-        self, run: Run, steps: Sequence[StepRecord], messages: Sequence[MessageRecord]
+        self, run: Run, steps: Sequence[StepRecord], messages: Sequence[MessageRecord], limit: int
     ) -> JournalView:
-        """Select and redact a run's journal entries and messages for this user."""
+        """Select and redact up to `limit` journal entries and `limit` messages for this user."""
         if not steps and not messages:
             return JournalView()
         registry = await self.refresh()
-        view = await asyncio.to_thread(registry.redact_journal, run, steps, messages)
+        view = await asyncio.to_thread(registry.redact_journal, run, steps, messages, limit)
         if "payloads" in self._user.permissions:
             return view
         return view._replace(
