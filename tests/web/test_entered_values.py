@@ -10,6 +10,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 import actorjobs as aj
+from actorjobs._admin.operators.dispatch import with_request_digest
 from actorjobs._codec.redaction import REDACTED
 from actorjobs.web import Dashboard, User
 from tests.web.conftest import Shop, make_browser
@@ -37,9 +38,18 @@ async def quote(ctx: aj.DurableContext) -> str:
     return str((await ctx.wait_for("price", Price)).amount)
 
 
+@aj.job("entered:verify")
+async def verify(ctx: aj.DurableContext) -> str:
+    return await ctx.wait_for("code", str)
+
+
+@aj.job("entered:sign_in")
+async def sign_in(ctx: aj.DurableContext, note: str) -> None: ...
+
+
 @pytest.fixture
 async def site(runs_url: str) -> AsyncGenerator[Shop]:
-    async with aj.Runtime(store=runs_url, jobs=[pay, quote]) as runtime:
+    async with aj.Runtime(store=runs_url, jobs=[pay, quote, verify, sign_in]) as runtime:
         yield Shop(runtime, make_browser(Dashboard(runtime, authorize=lambda _: User(name="ann", role="operator"))))
 
 
@@ -53,12 +63,31 @@ async def fail_payment(site: Shop, **options: Any) -> str:
     return (await site.runtime.runs.wait(run.id, 60)).id
 
 
-async def test_api_dispatch_keeps_digits_or_refuses_the_number(site: Shop) -> None:
+async def test_api_dispatch_keeps_digits_only_for_a_decimal(site: Shop) -> None:
     body = '{"job": "entered:pay", "payload": {"prices": [{"Amount": %s}], "rate": %s, "extra": %s}}'
     accepted = await post(site, "/runs", body % (AMOUNT, AMOUNT, "[0.1, 0.10000000000000001]"))
     assert (await site.runtime.runs.wait(accepted["id"], 60)).result == AMOUNT
-    refused = await post(site, "/runs", body % (1, 1, AMOUNT))
-    assert refused["detail"].startswith("payload.extra: This number would be rounded.")
+    untyped = await post(site, "/runs", body % (1, 1, '{"lon": -122.419415500000014}'))
+    assert (await site.runtime.runs.get(untyped["id"])).payload["extra"] == {"lon": -122.419415500000014}
+    assert (await post(site, "/runs", body % (1, 1, "1e999")))["status"] == 422
+
+
+async def test_undeclared_message_refuses_a_number_that_would_be_rounded(site: Shop) -> None:
+    path = f"/runs/{(await quote.dispatch()).id}/messages"
+    refused = await post(site, path, f'{{"name": "other", "value": {{"amounts": [{AMOUNT}]}}}}')
+    assert "amounts[0]: This number would be rounded." in refused["detail"]
+
+
+async def test_repeated_request_matches_a_digest_of_floats(site: Shop) -> None:
+    sent = {"prices": [{"Amount": 19.9}]}
+    envelope = site.runtime.envelope("entered:pay", sent, idempotency_key="once")
+    first = await site.runtime.dispatch(with_request_digest(envelope, sent))
+    headers = {"content-type": "application/json", "idempotency-key": "once"}
+    body = '{"job": "entered:pay", "payload": {"prices": [{"Amount": %s}]}}'
+    for amount in ("19.90", "19.9", "19.900"):
+        response = await site.browser.post("/api/v1/runs", content=body % amount, headers=headers)
+        assert response.json() == {"id": first.id, "existing": True}
+    assert (await site.browser.post("/api/v1/runs", content=body % "19.91", headers=headers)).status_code == 409
 
 
 async def test_api_message_keeps_digits(site: Shop) -> None:
@@ -93,3 +122,24 @@ async def test_dispatch_form_reads_the_names_of_nested_fields_that_have_aliases(
 
 async def test_job_without_parameters_is_dispatched_from_an_empty_form(site: Shop) -> None:
     assert (await site.browser.post("/jobs/entered:quote")).status_code == 303
+
+
+async def test_undeclared_message_can_be_sent_as_text(site: Shop) -> None:
+    run = await verify.dispatch()
+    await site.browser.post(f"/runs/{run.id}/messages", data={"name": "code", "value": "482913", "as_text": "true"})
+    assert await run.result(60) == "482913"
+
+
+async def test_api_replay_refuses_a_masked_password_in_a_url(site: Shop) -> None:
+    run = await pay.dispatch([Price(Amount=Decimal(-1))], extra="postgres://u:Pw12345@old/db")
+    await site.runtime.runs.wait(run.id, 60)
+    body = '{"payload": {"prices": [{"amount": 1}], "extra": "postgres://u:***@new/db"}}'
+    assert "masked secret" in (await post(site, f"/runs/{run.id}/replay", body))["detail"]
+
+
+async def test_api_replay_restores_a_value_that_a_message_made_secret(site: Shop) -> None:
+    run = await sign_in.options(delay=3600).dispatch("Pw12345")
+    await site.runtime.runs.send(run.id, "login", {"password": "Pw12345"})
+    await site.runtime.runs.cancel(run.id)
+    replay = await post(site, f"/runs/{run.id}/replay", f'{{"payload": {{"note": "{REDACTED}"}}}}')
+    assert (await site.runtime.runs.get(replay["id"])).payload == {"note": "Pw12345"}

@@ -140,7 +140,10 @@ async def test_all_matching_is_the_listed_set_or_is_refused(site: Site, monkeypa
     data = {"target": {"aud": {"list": "vip"}}, "customer_id": 8, "email": "ada@x.org"}
     await site.runtime.dispatch_many([charge.options(delay=3600, tenant="acme").envelope(data) for _ in range(55)])
     assert "is ambiguous" in await site.preview("list:vip")
-    assert "is ambiguous" in await site.preview("email:ada@x.org")
+    refusal = await site.preview("email:ada@x.org")
+    assert "only in another case" in refusal
+    assert "each spelling, starting with payload.data.email:ada@x.org" in refusal
+    assert [await site.preview(f"payload.data.email:{name}@x.org") for name in ("ada", "ADA")] == [55, 1]
     assert await site.preview("list:vip tenant:acme") == 55
     assert await site.preview("customer_id:7") == 1
     assert await site.preview("customer_id:7 customer_id:8") == 0

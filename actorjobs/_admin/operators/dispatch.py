@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from actorjobs._admin.audit import AuditWriter
+from actorjobs._admin.operators.entries import round_fractions
 from actorjobs._admin.replays import Replay
 from actorjobs._admin.runs import Runs
 from actorjobs._engine.services import Services
@@ -29,7 +30,8 @@ def with_request_digest(envelope: Envelope, sent: object) -> Envelope:
     """Make an identical request match its key, even if the model generates a default."""
     if envelope.idempotency_key is None:
         return envelope
-    digest = digest_body(BodyFormat.REQUEST, sent)
+    # Stored digests have fractions as floats, which also makes 10.5 and 10.50 the same request.
+    digest = digest_body(BodyFormat.REQUEST, round_fractions(sent))
     return ReceivedEnvelope.model_construct(envelope.model_fields_set, **vars(envelope), body_digest=digest)
 
 

@@ -71,7 +71,7 @@ def keep_digits(value: Any, shape: Shape, path: Path = ()) -> Any:
         The JSON value.
 
     Raises:
-        EntryInvalid: A float would round a number that is not declared as a float.
+        EntryInvalid: A float would round a number that may be a `Decimal`, or must be an integer.
     """
     if isinstance(value, dict):
         members = cast("dict[str, Any]", value)
@@ -87,9 +87,15 @@ def keep_digits(value: Any, shape: Shape, path: Path = ()) -> Any:
         return value
     if DECIMAL in shape.kinds and shape.kinds.isdisjoint({"string", "number", ANY}):
         return str(value)
-    if shape.kinds.isdisjoint({DECIMAL, "integer", ANY}) or _is_float(value):
-        return float(value)
-    raise EntryInvalid(Problem(path, "This number would be rounded. To keep its digits, put it in quotes."))
+    may_need_digits = DECIMAL in shape.kinds or shape.kinds == {"integer"}
+    if may_need_digits and not _is_float(value):
+        raise EntryInvalid(Problem(path, "This number would be rounded. To keep its digits, put it in quotes."))
+    return float(value)
+
+
+def round_fractions(value: Any) -> Any:
+    """Replace each fraction with a float, as a JSON parser would."""
+    return keep_digits(value, Shape.from_schema({}))
 
 
 def _is_float(number: Decimal) -> bool:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from actorjobs._admin.limit_keys import load_key_redactor, redact_usage
-from actorjobs._admin.limits import Limits, check_limit_name, remove_cap, set_reason, to_stored_key
+from actorjobs._admin.limits import Limits, check_limit_name, edit_cap, remove_cap, set_reason, to_stored_key
 from actorjobs._engine.services import Services
 from actorjobs._jobs.limits.partition_key import is_digest, limit_name, limit_value
 from actorjobs._jobs.limits.secret_keys import is_redacted_key
@@ -101,7 +101,7 @@ class LimitControls:
         if reason and concurrency is None and rate is None and per is None:
             usage = await set_reason(self._limits, key, reason)
         else:
-            usage = await self._limits.set(key, concurrency=concurrency, rate=rate, per=per, reason=reason)
+            usage = await edit_cap(self._limits, key, concurrency=concurrency, rate=rate, per=per, reason=reason)
         return await self._redact(await self._note_if_unused(key, usage))
 
     async def pause(self, text: str, *, reason: str | None = None) -> LimitUsage:

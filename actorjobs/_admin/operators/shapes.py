@@ -17,6 +17,16 @@ ANY: Final = "any"
 DECIMAL: Final = "decimal"
 NAIVE_DATETIME: Final = "naive-date-time"
 
+_UNDECLARED_REFERENCE: Final = {"$ref": "#/$defs/Undeclared"}
+_UNDECLARED_VARIANTS: Final[Sequence[Schema]] = [
+    {},
+    {"type": "string", "format": DECIMAL},
+    {"type": "array", "items": _UNDECLARED_REFERENCE},
+    {"type": "object", "additionalProperties": _UNDECLARED_REFERENCE},
+]
+_UNDECLARED: Final[Schema] = {**_UNDECLARED_REFERENCE, "$defs": {"Undeclared": {"anyOf": _UNDECLARED_VARIANTS}}}
+"""The schema of a message whose type only the handler knows. Unlike with `Any`, each part may be a decimal."""
+
 
 class _DetailedSchema(GenerateJsonSchema):
     """A generator that also marks decimals and naive datetimes, and lists each field's aliases."""
@@ -48,7 +58,7 @@ def _add_aliases(schema: JsonSchemaValue, field: Mapping[str, Any]) -> JsonSchem
 @lru_cache(1000)
 def build_schema(codec: TypeCodec | None) -> Schema:
     """Return the JSON Schema for a `Shape`. Without a codec, the schema allows any value."""
-    return {} if codec is None else codec.json_schema(_DetailedSchema)
+    return _UNDECLARED if codec is None else codec.json_schema(_DetailedSchema)
 
 
 class Shape:

@@ -85,7 +85,7 @@ def _open_client(runtime: Runtime) -> Generator[RunSync]:
 
 def _build_envelope(runtime: Runtime, name: str, entered: Any, options: dict[str, Any]) -> Envelope:
     payload = read_payload(get_definitions(runtime)[name], entered)
-    return with_request_digest(runtime.envelope(name, payload, **options), payload)
+    return with_request_digest(runtime.envelope(name, payload, **options), entered)
 
 
 async def _dispatch(runtime: Runtime, envelopes: Sequence[Envelope]) -> Sequence[RunHandle[Any]]:

@@ -98,18 +98,19 @@ class LimitStore(Repository):
         reason: str | None = None,
         *,
         resume: bool = False,
+        keep_reason: bool = False,
     ) -> None:
         """Change the override for one limit key, or for all keys with that name.
 
         An empty rule removes the override. `resume` also closes the circuit breakers of
         the keys, and ends the pauses that handlers have asked for.
 
-        Without a `reason`, the current reason stays, unless the change starts or ends a
-        pause. A pause and a cap share one reason, which would then explain the wrong one.
+        With `keep_reason` and no `reason`, the current reason stays, unless the change starts
+        or ends a pause. A pause and a cap share one reason, which would explain the wrong one.
         """
         current = _lock_setting(connection, self._context, key)
         rule = change(current.rule)
-        if reason is None and current.rule != Rule() and rule.is_paused == current.rule.is_paused:
+        if keep_reason and reason is None and current.rule != Rule() and rule.is_paused == current.rule.is_paused:
             reason = current.reason
         if resume:
             _resume_keys(connection, self._context, key)

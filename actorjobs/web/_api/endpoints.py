@@ -341,7 +341,7 @@ async def dispatch_run(ctx: RequestContext) -> Any:
     payload = read_payload(definition, body.payload)
     envelope = ctx.runtime.envelope(body.job, payload, **overrides)
     scope.check_dispatch(envelope, definition.queue)
-    envelope = with_request_digest(envelope, payload).model_copy(update={"dispatched_by": ctx.user.name})
+    envelope = with_request_digest(envelope, body.payload).model_copy(update={"dispatched_by": ctx.user.name})
     [handle] = await get_admin(ctx.runtime).dispatcher.dispatch(ctx.runtime, [envelope])
     return {"id": handle.id, "existing": handle.existing}
 

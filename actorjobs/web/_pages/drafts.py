@@ -52,8 +52,11 @@ async def load_draft(ctx: RequestContext, run: Run) -> Draft:
     except PayloadInvalid as error:  # An edit is the way to recover such a run.
         payload = run.payload
         warning = f"{error} The form shows the stored values, so check every field."
+    # An edit may be copied from the run's page, which also masks the secrets of the journal.
+    secrets = (await get_admin(ctx.runtime).reports.load_redactor(run)).secrets
     # The stored payload is searched too, because the upcast may move a secret to an unmarked field.
-    redactor = (await ctx.redactor.refresh()).for_job(run.job, run.payload, payload, run.result, run.constructor_args)
+    contents = run.payload, payload, run.result, run.constructor_args
+    redactor = (await ctx.redactor.refresh()).for_job(run.job, *contents, secrets=secrets)
     redacted = await asyncio.to_thread(redactor.content, payload)
     warning = warning and redactor.text(warning)
     return Draft(run=run, definition=definition, payload=payload, redacted=redacted, redactor=redactor, warning=warning)

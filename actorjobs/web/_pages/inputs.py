@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from datetime import datetime, tzinfo
 from enum import StrEnum
 from functools import cached_property
+from statistics import mode
 from typing import Any, Final, cast
 
 import orjson
@@ -39,6 +40,7 @@ _FORMATS: Final = {
 }
 _DATES: Final = frozenset({"date", "date-time", NAIVE_DATETIME})
 _NUMBER = re.compile(r"[+-]?[\d.]+(e[+-]?\d+)?", re.IGNORECASE)
+_LINE_BREAK = re.compile(r"\r\n?|\n")
 _INTEGER_TYPE: Final = TypeAdapter(int)
 _FLOAT_TYPE: Final = TypeAdapter(float)
 _DATETIME_TYPE: Final = TypeAdapter(datetime)
@@ -122,6 +124,12 @@ class Input:
     def _accepts_plain_text(self) -> bool:
         return not self.shape.types.isdisjoint({"string", ANY})
 
+    @property
+    def _line_break(self) -> str:
+        """The usual line break of the initial text, which a browser does not preserve."""
+        line_breaks: list[str] = _LINE_BREAK.findall(str(self.shown))
+        return mode(line_breaks) if line_breaks else "\n"
+
     def is_blank(self, text: str) -> bool:
         """Return `True` if the text stands for no value."""
         if self.control is Control.TEXT:
@@ -135,7 +143,7 @@ class Input:
             EntryInvalid: The text is malformed JSON, or validation would misread it.
         """
         if self.control is Control.TEXT:
-            return text
+            return text.replace("\n", self._line_break)
         value = self._parse_scalar(text.strip()) if self.control is Control.SCALAR else self._parse_json(text)
         return self._interpret(keep_digits(value, self.shape, self.path), self.shape, self.path)
 
@@ -208,7 +216,7 @@ class Input:
 
 def normalize_line_breaks(text: str) -> str:
     """Replace the line breaks that a browser submits, or would change, with line feeds."""
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+    return _LINE_BREAK.sub("\n", text)
 
 
 def _format_option(value: Any) -> str:

@@ -23,6 +23,7 @@ from actorjobs.web._pages.payload_form import PayloadForm
 from actorjobs.web._request import RequestContext
 
 MAX_FORMS: Final = 10
+_TEXT: Final = codec.TypeCodec(str, what="message")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,6 +83,8 @@ async def send_message(ctx: RequestContext) -> Response:
     if key is not None:
         await _check_unanswered(ctx, run, name, key)
     declared = _find_codec(ctx, run, name)
+    if declared is None and form_value(submitted, "as_text"):  # The journal does not record the awaited type.
+        declared = _TEXT
     form = _build_form(ctx, declared)
     with form.attribute_errors():
         value = form.read(submitted)

@@ -75,6 +75,11 @@ class PayloadForm:
         else:
             self._inputs = {name: Input(path=(), shape=shape, shown=shown, zone=zone)}
 
+    @property
+    def is_typed(self) -> bool:
+        """Whether the value has a declared type."""
+        return self._codec is not None
+
     def read(self, submitted: Mapping[str, Sequence[str]]) -> Any:
         """Return the submitted value as valid JSON, with field names instead of aliases.
 

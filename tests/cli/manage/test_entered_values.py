@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -45,9 +47,29 @@ def test_send_keeps_digits(cli: Cli) -> None:
 
 
 def test_replay_keeps_digits_and_refuses_a_mask(cli: Cli) -> None:
-    run_id = cli.json("dispatch", "refund", '{"amount": 1}')["id"]
+    run_id = cli.json("dispatch", "refund", '{"amount": 1, "note": "https://u:Pw12345@old"}')["id"]
     cli.json("runs", "cancel", run_id)
-    assert "masked secret" in cli("runs", "replay", run_id, "--payload", f'{{"amount": 1, "note": "{REDACTED}"}}')[2]
+    assert (
+        "masked secret" in cli("runs", "replay", run_id, "--payload", '{"amount": 1, "note": "https://u:***@new"}')[2]
+    )
     _, output, errors = cli("runs", "replay", run_id, "--payload", '{"amount": 19.90}', "--json")
     assert '"19.90"' in output
     assert errors.count("keeps its ctx.idempotency_key") == 1
+
+
+def test_replay_accepts_text_that_masks_nothing(cli: Cli) -> None:
+    run_id = cli.json("dispatch", "refund", '{"amount": 1}')["id"]
+    cli.json("runs", "cancel", run_id)
+    note = f"card {REDACTED} 4242"
+    replay = cli.json("runs", "replay", run_id, "--payload", f'{{"amount": 1, "note": "{note}"}}')
+    assert replay["payload"]["note"] == note
+
+
+def test_replay_restores_a_value_that_a_message_made_secret(cli: Cli) -> None:
+    run_id = cli.json("dispatch", "refund", '{"amount": 1, "note": "Pw12345"}')["id"]
+    cli("runs", "send", run_id, "login", '{"password": "Pw12345"}')
+    cli.json("runs", "cancel", run_id)
+    replay = cli.json("runs", "replay", run_id, "--payload", f'{{"amount": 2, "note": "{REDACTED}"}}')
+    with closing(sqlite3.connect("actorjobs.db")) as database:  # The command's output is redacted.
+        [(stored,)] = database.execute("SELECT payload FROM actorjobs_runs WHERE id = ?", [replay["id"]])
+    assert "Pw12345" in stored

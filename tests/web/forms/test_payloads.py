@@ -81,5 +81,6 @@ async def test_message_dialog_opens_again_with_its_error(page: Page, runtime: aj
     await expect(dialog.get_by_label("Value")).to_have_attribute("aria-invalid", "true")
     await expect(dialog.get_by_label("Value")).to_have_value("{")
     await dialog.get_by_label("Value").fill("true")
+    await expect(dialog.get_by_label("Send as text")).not_to_be_checked()
     await dialog.get_by_role("button", name="Send").click()
     assert (await runtime.runs.wait(run.id, TIMEOUT_SECONDS)).state is aj.RunState.SUCCEEDED

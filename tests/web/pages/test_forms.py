@@ -104,7 +104,7 @@ def test_form_changes_only_the_edited_field(
     typed = read_inputs(open_form(model, other))[f"field.{name}"]
     edited = form.read(untouched | {f"field.{name}": typed})
     assert edited | {name: None} == stored | {name: None}
-    is_typable = other[name] != "" and "\r" not in str(other[name])
+    is_typable = other[name] != "" and "\r" not in f"{other[name]}{stored[name]}"
     if is_typable and typed != untouched[f"field.{name}"]:
         assert edited[name] == other[name]
 
@@ -116,6 +116,8 @@ def test_form_changes_only_the_edited_field(
         (str, "482913", "482913"),
         (int | str, "abc", "abc"),
         (int | None, "", None),
+        (int | float, "3.141592653589793238", 3.141592653589793),
+        (str, f"card {REDACTED} 4242", f"card {REDACTED} 4242"),
         (Strict, '{"count": 1}', {"count": 1}),
         (list[Line], '[{"price": 1.123456789012345678}]', [{"price": "1.123456789012345678"}]),
         (dict[str, int], '{"any": 1}', {"any": 1}),
@@ -141,8 +143,8 @@ def test_text_is_read_as_its_type(annotation: Any, text: str, expected: Any) -> 
         (datetime, "2027-03-28 02:30", "skips or repeats"),
         (datetime, "2027-10-31 02:30", "skips or repeats"),
         (list[Line], '[{"prise": 1}]', "Did you mean 'price'"),
-        (Any, "1.123456789012345678", "would be rounded"),
-        (str, f"a{REDACTED}", "masked secret"),
+        (Decimal | float, "1.123456789012345678", "would be rounded"),
+        (list[int], "[9007199254740993.0]", "would be rounded"),
     ],
 )
 def test_misleading_text_is_refused(annotation: Any, text: str, message: str) -> None:
@@ -201,6 +203,7 @@ def test_input_of_a_removed_field_is_refused() -> None:
         ("ab", "ac", None),
         ("a", "c", None),
         ("ab", "bc", None),
+        ("ab", "cb", None),
         ("ab", "abc", None),
         ("aa", "a", None),
         ("aa", "ac", None),
@@ -230,6 +233,22 @@ def test_nested_text_identifies_an_item() -> None:
         enter(list[dict[str, Any]], text, [{"target": {"hosts": ["a"]}, "api_key": "key-of-a"}])
 
 
-def test_partly_masked_text_cannot_be_edited() -> None:
+@pytest.mark.parametrize("stored", ["postgres://ann:hunter2@old/db", "https://old/?token=hunter2"])
+def test_partly_masked_text_cannot_be_edited(stored: str) -> None:
+    [shown] = read_inputs(open_form(str, stored))["payload"]
     with pytest.raises(EntryInvalid, match="masked secret"):
-        enter(str, f"https://ann:{REDACTED}@b.example", "https://ann:hunter2@a.example")
+        enter(str, shown.replace("old", "new"), stored)
+    assert enter(str, stored.replace("old", "new"), stored) == stored.replace("old", "new")
+
+
+def test_text_that_resembles_a_mask_is_editable_beside_a_secret() -> None:
+    stored = {"card": f"card {REDACTED} 4242", "password": "hunter2"}
+    edited = {"card": f"card {REDACTED} 1111", "password": REDACTED}
+    assert enter(dict[str, str], json.dumps(edited), stored) == edited | {"password": "hunter2"}
+    with pytest.raises(EntryInvalid, match="masked secret"):
+        enter(dict[str, str], json.dumps(edited | {"card": REDACTED}), stored)
+
+
+@pytest.mark.parametrize("line_break", ["\n", "\r\n", "\r"])
+def test_edited_text_keeps_its_line_breaks(line_break: str) -> None:
+    assert enter(str, "a\r\nb\r\nc", f"a{line_break}b") == line_break.join("abc")

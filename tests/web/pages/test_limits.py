@@ -58,6 +58,11 @@ async def test_blank_fields_change_nothing(runtime: aj.Runtime, client: httpx.As
     assert await read_overrides(runtime) == {}
 
 
+async def test_python_api_clears_an_outdated_reason(runtime: aj.Runtime) -> None:
+    await runtime.limits.set("tenant=acme", concurrency=1, reason="incident")
+    assert (await runtime.limits.set("tenant=acme", concurrency=50)).reason is None
+
+
 async def test_pause_from_a_handler_and_cap_end_separately(runtime: aj.Runtime, client: httpx.AsyncClient) -> None:
     await get_store(runtime).limits.pause([("crm=1", 7200)])
     await submit(client, "/limits/set", key="crm=1", concurrency="3")
