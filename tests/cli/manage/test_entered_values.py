@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -19,7 +17,7 @@ from decimal import Decimal
 
 import actorjobs as aj
 
-@aj.job("refund", messages={"limit": Decimal})
+@aj.job("refund", messages={"limit": Decimal, "login": dict[str, str]})
 async def refund(ctx: aj.DurableContext, amount: Decimal, note: str = "") -> None: ...
 
 runtime = aj.Runtime(store="sqlite:///actorjobs.db", jobs=[refund])
@@ -67,9 +65,7 @@ def test_replay_accepts_text_that_masks_nothing(cli: Cli) -> None:
 
 def test_replay_restores_a_value_that_a_message_made_secret(cli: Cli) -> None:
     run_id = cli.json("dispatch", "refund", '{"amount": 1, "note": "Pw12345"}')["id"]
-    cli("runs", "send", run_id, "login", '{"password": "Pw12345"}')
+    assert cli("runs", "send", run_id, "login", '{"password": "Pw12345"}')[0] == 0
     cli.json("runs", "cancel", run_id)
     replay = cli.json("runs", "replay", run_id, "--payload", f'{{"amount": 2, "note": "{REDACTED}"}}')
-    with closing(sqlite3.connect("actorjobs.db")) as database:  # The command's output is redacted.
-        [(stored,)] = database.execute("SELECT payload FROM actorjobs_runs WHERE id = ?", [replay["id"]])
-    assert "Pw12345" in stored
+    assert replay["payload"]["note"] == "Pw12345"
