@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
+from typing import Final
 
 import orjson
 from starlette.responses import Response
@@ -20,6 +21,8 @@ from actorjobs.web._auth.permissions import require
 from actorjobs.web._http import form_value
 from actorjobs.web._pages.payload_form import PayloadForm
 from actorjobs.web._request import RequestContext
+
+_TEXT: Final = codec.TypeCodec(str, what="message")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,6 +82,8 @@ async def send_message(ctx: RequestContext) -> Response:
     if key is not None:
         await _check_unanswered(ctx, run, name, key)
     declared = _find_codec(ctx, run, name)
+    if declared is None and form_value(submitted, "as_text"):  # The journal does not record the awaited type.
+        declared = _TEXT
     form = _build_form(ctx, declared)
     with form.attribute_errors():
         value = form.read(submitted)

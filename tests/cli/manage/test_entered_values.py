@@ -17,7 +17,7 @@ from decimal import Decimal
 
 import actorjobs as aj
 
-@aj.job("refund", messages={"limit": Decimal})
+@aj.job("refund", messages={"limit": Decimal, "login": dict[str, str]})
 async def refund(ctx: aj.DurableContext, amount: Decimal, note: str = "") -> None: ...
 
 runtime = aj.Runtime(store="sqlite:///actorjobs.db", jobs=[refund])
@@ -45,9 +45,27 @@ def test_send_keeps_digits(cli: Cli) -> None:
 
 
 def test_replay_keeps_digits_and_refuses_a_mask(cli: Cli) -> None:
-    run_id = cli.json("dispatch", "refund", '{"amount": 1}')["id"]
+    run_id = cli.json("dispatch", "refund", '{"amount": 1, "note": "https://u:Pw12345@old"}')["id"]
     cli.json("runs", "cancel", run_id)
-    assert "masked secret" in cli("runs", "replay", run_id, "--payload", f'{{"amount": 1, "note": "{REDACTED}"}}')[2]
+    assert (
+        "masked secret" in cli("runs", "replay", run_id, "--payload", '{"amount": 1, "note": "https://u:***@new"}')[2]
+    )
     _, output, errors = cli("runs", "replay", run_id, "--payload", '{"amount": 19.90}', "--json")
     assert '"19.90"' in output
     assert errors.count("keeps its ctx.idempotency_key") == 1
+
+
+def test_replay_accepts_text_that_masks_nothing(cli: Cli) -> None:
+    run_id = cli.json("dispatch", "refund", '{"amount": 1}')["id"]
+    cli.json("runs", "cancel", run_id)
+    note = f"card {REDACTED} 4242"
+    replay = cli.json("runs", "replay", run_id, "--payload", f'{{"amount": 1, "note": "{note}"}}')
+    assert replay["payload"]["note"] == note
+
+
+def test_replay_restores_a_value_that_a_message_made_secret(cli: Cli) -> None:
+    run_id = cli.json("dispatch", "refund", '{"amount": 1, "note": "Pw12345"}')["id"]
+    assert cli("runs", "send", run_id, "login", '{"password": "Pw12345"}')[0] == 0
+    cli.json("runs", "cancel", run_id)
+    replay = cli.json("runs", "replay", run_id, "--payload", f'{{"amount": 2, "note": "{REDACTED}"}}')
+    assert replay["payload"]["note"] == "Pw12345"
