@@ -21,7 +21,7 @@ _ASSIGNED: Final = re.compile(
     rf"""
     (?P<name> (?<!\w) (?=\w*?(?:{CREDENTIAL_NAME})) \w++ ["']?+ \s*+ (?:[=:]=?+|!=) \s*+ )
     (?!{_REDACTED_LIMIT})
-    (?P<value> {_QUOTED} | [^\s&;,]++ )
+    (?P<value> {_QUOTED} | {REDACTED}(?=[)\]}}]++(?![^\s,])) | [^\s&;,]++ )
     """,
     re.IGNORECASE | re.VERBOSE,
 )

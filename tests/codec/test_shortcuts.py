@@ -131,19 +131,15 @@ JSON = st.recursive(
 )
 
 
-def walk_leaves(
-    value: Any, names: tuple[str, ...], *, is_named: bool = False
-) -> Iterator[tuple[tuple[str, ...], Any, bool]]:
+def walk_leaves(value: Any, names: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Any]]:
     if isinstance(value, dict):
         for name, item in value.items():
-            is_count = name == "max_tokens" and type(item) is int
-            is_secret = bool(secret_names._SECRET_NAME.search(name)) and not is_count
-            yield from walk_leaves(item, (*names, name), is_named=is_named or is_secret)
+            yield from walk_leaves(item, (*names, name))
     elif isinstance(value, list):
         for item in value:
-            yield from walk_leaves(item, names, is_named=is_named)
+            yield from walk_leaves(item, names)
     else:
-        yield names, value, is_named
+        yield names, value
 
 
 @settings(max_examples=200)
@@ -152,10 +148,10 @@ def walk_leaves(
 @example({"note": [{"id": "a"}, {"id": {"password": "b"}}]}, frozenset())
 def test_secrets_are_the_values_below_marked_and_secret_names(value: Any, marked: frozenset[str]) -> None:
     expected: set[str] = set()
-    for names, leaf, is_named in walk_leaves(value, ("",)):
+    for names, leaf in walk_leaves(value, ("",)):
         is_marked = type(leaf) in (str, int) and not marked.isdisjoint(names)
-        is_searched = type(leaf) is str or (type(leaf) is int and len(str(leaf)) >= redaction.MIN_SECRET_LENGTH)
-        if is_marked or (is_named and is_searched):
+        is_named = type(leaf) is str and any(map(secret_names._SECRET_NAME.search, names))
+        if is_marked or is_named:
             expected.add(str(leaf))
     for _ in range(2):  # The second search finds the names in the cache.
         assert Redactor(marked, value).secrets == expected
@@ -180,8 +176,9 @@ FRAGMENTS = st.tuples(*map(st.sampled_from, (["", " ", "?", "&"], WORDS, ["=", "
 @example("?sig=x")
 def test_redaction_skips_only_patterns_that_cannot_match(text: str) -> None:
     expected = url_credentials._PASSWORD.sub(r"\1***@", text)
-    for pattern in (url_credentials._QUERY_PARAMETER, assigned_secrets._ASSIGNED):
-        expected = pattern.sub(rf"\1{redaction.REDACTED}", expected)
+    expected = url_credentials._QUERY_PARAMETER.sub(rf"\1{redaction.REDACTED}", expected)
+    expected = assigned_secrets.redact_likely_secrets(expected)
+    expected = assigned_secrets._ASSIGNED.sub(rf"\1{redaction.REDACTED}", expected)
     assert Redactor(frozenset()).text(text) == expected
 
 
