@@ -53,10 +53,10 @@ async def load_draft(ctx: RequestContext, run: Run) -> Draft:
         payload = run.payload
         warning = f"{error} The form shows the stored values, so check every field."
     # An edit may be copied from the run's page, which also masks the secrets of the journal.
-    secrets = (await get_admin(ctx.runtime).reports.load_redactor(run)).secrets
+    whole = await get_admin(ctx.runtime).reports.load_redactor(run)
     # The stored payload is searched too, because the upcast may move a secret to an unmarked field.
     contents = run.payload, payload, run.result, run.constructor_args
-    redactor = (await ctx.redactor.refresh()).for_job(run.job, *contents, secrets=secrets)
+    redactor = (await ctx.redactor.refresh()).for_job(run.job, *contents, others=[whole])
     redacted = await asyncio.to_thread(redactor.content, payload)
     warning = warning and redactor.text(warning)
     return Draft(run=run, definition=definition, payload=payload, redacted=redacted, redactor=redactor, warning=warning)
