@@ -101,7 +101,7 @@ class BulkCommand:
         # The newer matches are listed first, because the action may create runs that match. They are counted
         # afterward, because it may also reach some of them as the children or dependents of previewed runs.
         newer_ids = await self._list_newer(run_ids)
-        result = await self.apply(run_ids=run_ids, on_progress=on_progress)
+        result = await self.limit_to(run_ids).apply(on_progress=on_progress)
         left = await self.runs._store.runs.filter_ids(RunFilter(state=self.plan.where.state), newer_ids)
         return replace(result, notes=(*result.notes, *describe_newer_runs(len(left))))
 
