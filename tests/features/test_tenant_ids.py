@@ -94,7 +94,7 @@ async def test_tenant_zero_reaches_handlers_filters_and_policies(make_runtime: M
 
 async def test_admin_api_accepts_an_integer(make_runtime: MakeRuntime) -> None:
     async with make_runtime(report) as runtime:
-        app = Dashboard(runtime, authorize=lambda request: User(name="ann", tenants=[1]))
+        app = Dashboard(runtime, authorize=lambda request: User(name="ann", role="operator", tenants=[1]))
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as client:
             for tenant, status in [(1, 200), (0, 403), (True, 422), (1.0, 422)]:
                 body = {"job": "tenants:report", "payload": {}, "tenant": tenant}

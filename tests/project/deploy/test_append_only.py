@@ -77,7 +77,7 @@ async def check_append_only(url: str, *, owner_url: str) -> None:
         await becomes(is_finished)
         await browser.post("/signout")
         await runtime.queues.pause("default")
-        expected = ["old", "sign in", "dispatch", "cancel", "cancel finished", "sign out", "pause"]
+        expected = ["old", "sign in", "dispatch", "cancel", "cancel details", "cancel finished", "sign out", "pause"]
         for statement in (
             "UPDATE actorjobs_audit_log SET action = 'x'",
             "DELETE FROM actorjobs_audit_log",

@@ -70,7 +70,7 @@ async def test_run_page_links_to_all_steps_and_forms(runs_url: str, monkeypatch:
         assert "Show 13 more steps" in page
         [url] = set(re.findall(r'href="([^"]+show=all)"', page))
         page = (await browser.get(url)).text
-    assert len(set(re.findall(r'id="(send-\d+)"', page))) == 12
+    assert len(set(re.findall(r'popovertarget="(send-[^"]+)"', page))) == 12
     assert "prepare-0" in page
     assert "more step" not in page
 

@@ -116,11 +116,14 @@ class Interrupted(Exception):
 @pytest.mark.slow
 async def test_interrupted_upgrade_is_completed_by_the_next(every_server: str | None, tmp_path: Path) -> None:
     """Each try ends after one more DDL statement, and commits it, as MySQL and MariaDB do."""
+    executed: set[str] = set()
 
     def upgrade_one_step(connection: sa.Connection) -> bool:
         @sa.event.listens_for(connection, "after_cursor_execute", named=True)
         def interrupt(statement: str, **_: object) -> None:  # pyright: ignore[reportUnusedFunction]
-            if statement.lstrip().startswith(("ALTER", "CREATE")):
+            is_repeat = "IF NOT EXISTS" in statement and statement in executed
+            if statement.lstrip().startswith(("ALTER", "CREATE")) and not is_repeat:
+                executed.add(statement)
                 raise Interrupted
 
         try:
