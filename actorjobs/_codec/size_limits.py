@@ -10,6 +10,9 @@ KIB: Final = 1024
 MAX_SIZE: Final = 4096 * KIB
 """The highest `max_size` of a job. Escaped, it fits in MariaDB's 16 MiB packet."""
 
+MIN_ITEM_SIZE: Final = 2
+"""The size of the smallest item of a collection in JSON: a digit and a comma."""
+
 MAX_DEPTH: Final = 32
 """The maximum JSON nesting depth. Some parsers and databases fail at about 200 levels."""
 

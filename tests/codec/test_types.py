@@ -505,7 +505,7 @@ def test_rejects_secret_as_a_key(annotation: Any) -> None:
 
 def test_rejects_secret_in_an_iterator() -> None:
     codec = TypeCodec(list[Any], what="result", allow_untyped=True)
-    assert error_message(lambda: codec.encode([iter([SecretStr(SECRET)])])).startswith("result[0] is an iterator")
+    assert error_message(lambda: codec.encode([iter([SecretStr(SECRET)])])).startswith("result[0][0] is a secret")
     assert codec.encode([iter(["********** Report **********"])])[0] == [["********** Report **********"]]
 
 
