@@ -37,6 +37,11 @@ MAX_CATCH_UP: Final = 100
 """The maximum number of missed ticks for which `misfire="all"` creates runs."""
 MAX_COUNTED_TICKS: Final = 1000
 """The cap on the reported number of missed ticks."""
+MAX_STEP_BACK: Final = timedelta(hours=3)
+"""The largest step back of the clock that schedules wait out, as in Debian's cron.
+
+A larger step counts as a correction, after which schedules restart from the new time.
+"""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _cron = lru_cache(maxsize=10_000)(Cron)

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from difflib import get_close_matches
 
+_MAX_NAME_LENGTH = 255
+"""The length of the longest valid name or key."""
+
 
 def plural(number: int, noun: str, format_number: Callable[[int], str] = str) -> str:
     """Return the number followed by the noun: `1 run`, `2 runs`, `3 retries`."""
@@ -38,9 +41,16 @@ def format_attempt_prefix(run_id: object, job: object, attempt: object) -> str:
     return f"Run {run_id!s} ({job!s}): attempt {attempt!s} "
 
 
+def quote_name(name: object) -> str:
+    """Quote a name that has not been validated, truncating it if it is too long to be valid."""
+    if isinstance(name, str) and len(name) > _MAX_NAME_LENGTH:
+        return repr(f"{name[:_MAX_NAME_LENGTH]}...")
+    return repr(name)
+
+
 def closest_match(name: str, candidates: Iterable[str], cutoff: float = 0.6) -> str | None:
     """Return the candidate most similar to `name`, or `None` if none reaches `cutoff`."""
-    matches = get_close_matches(name, list(candidates), n=1, cutoff=cutoff)
+    matches = get_close_matches(name[:_MAX_NAME_LENGTH], list(candidates), n=1, cutoff=cutoff)
     return matches[0] if matches else None
 
 

@@ -7,6 +7,7 @@ one worker.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Mapping, Sequence
 
@@ -16,7 +17,7 @@ from actorjobs._store.reports import ScheduleInfo, TickResult
 from actorjobs._store.schedules import Declaration
 from actorjobs._support.sequences import batched
 from actorjobs._support.text import plural
-from actorjobs._worker.maintenance.task import MaintenanceTask
+from actorjobs._worker.maintenance.task import FALLBACK_INTERVAL, MaintenanceTask
 from actorjobs.telemetry._metrics.runs import RunMetrics
 from actorjobs.telemetry._tracing.tracer import TickSpan
 
@@ -32,6 +33,9 @@ REDECLARE_INTERVAL = 60.0
 Declaring them once at startup is not enough. When a deploy is rolled back, workers of
 the newer version may still be running when the workers of the older version start.
 """
+CLOCK_CHECK_INTERVAL = 30.0
+CLOCK_COMPONENT = "clock"
+"""The health component that reports a last tick in the future."""
 
 
 class Scheduler:
@@ -51,6 +55,8 @@ class Scheduler:
         self._declared_at = services.clock.monotonic()
         self._metrics = metrics
         self._has_waiting_tick = False
+        self._clock_checked_at = -math.inf
+        self._clock_error: str | None = None
         self.task = MaintenanceTask(
             "schedules",
             TICK_INTERVAL,
@@ -61,6 +67,12 @@ class Scheduler:
             is_waiting_for_run=lambda: self._has_waiting_tick,
         )
 
+    @property
+    def errors(self) -> dict[str, str]:
+        """The error from the last check of the clock, unless another worker has taken over the checks."""
+        is_current = self._clock.monotonic() - self._clock_checked_at < 2 * FALLBACK_INTERVAL
+        return {CLOCK_COMPONENT: self._clock_error} if self._clock_error and is_current else {}
+
     async def poll(self) -> bool | float | None:
         """Dispatch the runs that are due.
 
@@ -70,6 +82,8 @@ class Scheduler:
             self._declared_at = self._clock.monotonic()
             declared = await self._store.schedules.declare(self._declaration, redeclare=True)
             report_missed_ticks(self._services, declared.dropped, self._declaration.templates)
+        if self._clock.monotonic() - self._clock_checked_at >= CLOCK_CHECK_INTERVAL:
+            await self._check_clock()
         due = await self._store.schedules.due()
         names = [
             name for name, is_declared in due.names.items() if not is_declared or name in self._declaration.schedules
@@ -82,6 +96,25 @@ class Scheduler:
                 self._publish(result, time.perf_counter() - started_at)
         self._has_waiting_tick = bool(names) and not made_progress
         return made_progress or due.next_due
+
+    async def _check_clock(self) -> None:
+        check = await self._store.schedules.check_clock()
+        self._clock_checked_at = self._clock.monotonic()
+        if check.corrected:
+            logger.warning(
+                "The database's clock has been set back by hours or more. Moved %s, such as %s, to the new time.",
+                plural(len(check.corrected), "schedule"),
+                check.corrected[0],
+            )
+        error = None
+        if check.future_tick is not None:
+            error = (
+                f"The last tick of a schedule is in the future, at {check.future_tick.isoformat(timespec='seconds')}, "
+                "because the database's clock has been set back. The schedule continues after that time."
+            )
+            if error != self._clock_error:
+                logger.warning("%s", error)
+        self._clock_error = error
 
     async def _tick(self, names: Sequence[str]) -> Sequence[TickResult]:
         """Create the runs of due schedules, each with a `send` span if tracing is on."""

@@ -38,6 +38,7 @@ from actorjobs._support.text import plural
 from actorjobs._tasks import wait_for_event
 from actorjobs._worker.liveness.detector import has_silent_workers
 from actorjobs._worker.liveness.lease import Lease
+from actorjobs._worker.scheduler import CLOCK_COMPONENT
 from actorjobs._worker.subprocesses import stop_subprocesses
 from actorjobs.errors import InvalidOption, StoreUnavailable
 from actorjobs.telemetry._metrics.prometheus import MetricsServer
@@ -361,7 +362,8 @@ class _WorkerProcess:
 
     def _is_healthy(self) -> bool:
         # A broker policy affects no run and may be permanent, so it must not block a rollout.
-        return all(is_policy_component(component) for component in self._runtime.health)
+        # Nor must a clock that was set back, which affects old and new workers alike.
+        return all(is_policy_component(name) or name == CLOCK_COMPONENT for name in self._runtime.health)
 
     def _watch_signals(self, parent_pipe: int | None) -> None:
         loop = asyncio.get_running_loop()
