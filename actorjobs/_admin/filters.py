@@ -13,7 +13,8 @@ from actorjobs._model.run import ExactJobs, RunFilter, RunState, as_names, expan
 from actorjobs._store.search.filters import list_error_classes
 from actorjobs._store.search.terms import parse_search_terms
 from actorjobs._store.store import Store
-from actorjobs._support.validation import Tenant, normalize_name, normalize_tenant
+from actorjobs._support.text import quote_name
+from actorjobs._support.validation import MAX_NAMES, Tenant, check_count, normalize_name, normalize_tenant
 from actorjobs.errors import InvalidOption, describe
 
 S = TypeVar("S", bound=str | None)
@@ -105,7 +106,7 @@ def _parse_criterion(name: str, value: Any) -> Any:
         case _ if name in _CRITERIA:
             return check_string(value, name)
         case _:
-            raise InvalidOption(f"Unknown criterion {name!r}. Expected one of: {', '.join(_CRITERIA)}.")
+            raise InvalidOption(f"Unknown criterion {quote_name(name)}. Expected one of: {', '.join(_CRITERIA)}.")
     return value
 
 
@@ -114,7 +115,7 @@ def _parse_names(criterion: str, value: Any) -> tuple[str, ...] | None:
     if value is None or isinstance(value, ExactJobs):
         return value
     is_single = isinstance(value, str | int | bytes | bytearray) or not hasattr(value, "__iter__")
-    names: tuple[Any, ...] = (value,) if is_single else tuple(cast("Iterable[Any]", value))
+    names: list[Any] = [value] if is_single else check_count(value, f"values for {criterion}", high=MAX_NAMES)
     if criterion == "tenant":
         return tuple(map(normalize_tenant, names))
     for name in names:

@@ -22,6 +22,7 @@ from actorjobs._model.transaction import Transaction, resolve_transaction
 from actorjobs._store.durable.inbox import Delivery, Message
 from actorjobs._support.clock import seconds
 from actorjobs._support.framework_hooks import is_caller_in_atomic_block
+from actorjobs._support.text import quote_name
 from actorjobs.errors import InvalidOption, RunNotFound
 
 DEFAULT_EXPIRY = timedelta(days=7)
@@ -111,7 +112,8 @@ class MessageSender:
         declared: Mapping[str, TypeCodec] = {} if definition is None else definition.messages
         if definition is not None and declared and name not in declared:
             raise InvalidOption(
-                f"Job {definition.name} does not declare the message {name!r}. Expected one of: {', '.join(declared)}."
+                f"Job {definition.name} does not declare the message {quote_name(name)}. "
+                f"Expected one of: {', '.join(declared)}."
             )
         codec = declared.get(name) or message_codec(outgoing.value.__class__)
         text, details = encode_with_details(codec, codec.conform(outgoing.value) if declared else outgoing.value)

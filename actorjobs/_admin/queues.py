@@ -11,7 +11,7 @@ from actorjobs._engine.services import Services
 from actorjobs._jobs.options.queue import check_concurrency
 from actorjobs._jobs.options.spec import check_queue_name
 from actorjobs._store.records import QueueInfo
-from actorjobs._support.text import did_you_mean
+from actorjobs._support.text import did_you_mean, quote_name
 from actorjobs.errors import UnknownQueue
 
 
@@ -49,7 +49,9 @@ class Queues:
         stored = [queue.name for queue in await self._store.queues.list()]
         if name not in stored:
             hint = did_you_mean(name, [*stored, *declared])
-            raise UnknownQueue(f"Unknown queue {name!r}.{hint} Run `actorjobs queues list` to see the queues.")
+            raise UnknownQueue(
+                f"Unknown queue {quote_name(name)}.{hint} Run `actorjobs queues list` to see the queues."
+            )
 
     async def list(self) -> Sequence[QueueInfo]:
         """List all queues that have been declared or contain runs.

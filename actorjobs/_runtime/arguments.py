@@ -5,15 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from actorjobs._jobs.declare.schedule import Schedule
-from actorjobs._model.run import Envelope
-from actorjobs._support.validation import Tenant, normalize_tenant
+from actorjobs._support.validation import MAX_NAMES, Tenant, check_count, normalize_tenant
 from actorjobs.errors import InvalidOption
-
-
-def check_envelope_list(envelopes: object) -> None:
-    """Reject a single envelope where a list is expected."""
-    if isinstance(envelopes, Envelope):
-        raise InvalidOption("Expected a list of envelopes, got a single envelope. Use dispatch_many([envelope]).")
 
 
 def check_list(name: str, value: object) -> None:
@@ -28,7 +21,9 @@ def check_tenants(name: str, value: Collection[object]) -> frozenset[str]:
     """Normalize a collection of tenants, rejecting a single tenant."""
     if isinstance(value, Tenant | bytes):
         raise InvalidOption(f"Expected {name} to be a collection of tenants, such as {{'acme'}}, got a single value.")
-    return frozenset(normalize_tenant(item, f"each item of {name}") for item in value)
+    return frozenset(
+        normalize_tenant(item, f"each item of {name}") for item in check_count(value, name, high=MAX_NAMES)
+    )
 
 
 def check_mapping(name: str, value: object) -> None:

@@ -30,7 +30,7 @@ from actorjobs._isolation.child_guard import forbid_runtime_in_child, is_child
 from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.batch import Batch, Callbacks
-from actorjobs._jobs.dispatch.envelopes import Envelopes, shared_views
+from actorjobs._jobs.dispatch.envelopes import check_envelope_list, shared_views
 from actorjobs._jobs.dispatch.request import Dispatchable, DispatchMixin, RunHandle, as_own, build_request
 from actorjobs._jobs.dispatch.routing import (
     Dispatcher,
@@ -54,7 +54,6 @@ from actorjobs._model.run import Accepted, Attempt, Envelope, Run
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.app_context import AppFactory, InlineAppContexts, check_context
 from actorjobs._runtime.arguments import (
-    check_envelope_list,
     check_list,
     check_mapping,
     check_schedules,
@@ -545,7 +544,8 @@ class Runtime(DispatchMixin, Dispatcher):
         If an envelope is invalid, no runs are created and the error message gives the
         envelope's index. The runs are committed in one transaction, except that SQLite
         may split more than 5,000 runs across several if you omit `tx`. If such a dispatch
-        is interrupted, dispatch the same envelopes again.
+        fails partway, the error says how many envelopes were dispatched. It is safe to
+        dispatch the same envelopes again.
 
         Args:
             envelopes: The envelopes to dispatch, as built by `job.envelope(...)`.
@@ -556,7 +556,8 @@ class Runtime(DispatchMixin, Dispatcher):
             One handle per envelope, in the same order.
 
         Raises:
-            InvalidOption: `envelopes` is not a sequence, or an option is invalid.
+            InvalidOption: `envelopes` is not a sequence or has more than 1,000,000
+                items, or an option is invalid.
             PayloadInvalid: A payload is invalid.
             IdempotencyConflict: An idempotency key was reused with a different payload.
             DuplicateRun: A unique job rejected a duplicate.
@@ -569,8 +570,7 @@ class Runtime(DispatchMixin, Dispatcher):
             handles = await runtime.dispatch_many(envelopes)
             ```
         """
-        check_envelope_list(envelopes)
-        sequence = envelopes if isinstance(envelopes, Envelopes) else list(envelopes)
+        sequence = check_envelope_list(envelopes)
         accepted = await self._submit_many(sequence, tx=tx)
         source = self._handle_source
         views = shared_views(sequence)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import wraps
+from itertools import islice
 from typing import Any, TypeAlias, TypeVar, cast, get_args
 from uuid import UUID
 
@@ -20,6 +21,9 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 Tenant: TypeAlias = str | int | UUID
 """A tenant's name or ID. It is converted to a string, so `42` is the same as `"42"`."""
+
+MAX_NAMES = 100_000
+"""The maximum number of names in an argument that selects tenants, jobs, queues, or tags."""
 
 
 def normalize_name(value: T) -> T:
@@ -72,6 +76,14 @@ def check_choice(value: object, name: str, choices: Any) -> Any:
         *others, last = map(repr, allowed)
         raise InvalidOption(f"Expected {name} to be {', '.join(others)} or {last}, got {describe(value)}.")
     return normalize_name(value)
+
+
+def check_count(items: Iterable[T], name: str, *, high: int, hint: str = "") -> list[T]:
+    """Read at most `high` items into a list, so that even an endless iterator is rejected."""
+    listed = list(islice(items, high + 1))
+    if len(listed) > high:
+        raise InvalidOption(f"Expected at most {high:,} {name}, got more. {hint}".rstrip())
+    return listed
 
 
 def check_fields(option: str, referenced: Iterable[str], available: Iterable[str]) -> None:

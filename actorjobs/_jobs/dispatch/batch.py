@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeAlias, Ty
 from typing_extensions import Unpack
 
 from actorjobs._jobs.dispatch.chain import Chain
-from actorjobs._jobs.dispatch.envelopes import map_envelopes, shared_views
+from actorjobs._jobs.dispatch.envelopes import check_envelope_list, map_envelopes, shared_views
 from actorjobs._jobs.dispatch.request import (
     ArgsDispatchable,
     Dispatchable,
@@ -238,7 +238,9 @@ class Batch:
         return [self._adopt(link) for link in chain._envelopes]
 
     async def dispatch_many(self, envelopes: Sequence[Envelope]) -> list[RunHandle[Any]]:
-        """Add several runs to the batch atomically.
+        """Add several runs to the batch, as `Runtime.dispatch_many` does.
+
+        The batch cannot finish before all of them have been added.
 
         Args:
             envelopes: The runs to add, built with `job.envelope` or `job.envelopes`.
@@ -249,7 +251,7 @@ class Batch:
         Raises:
             RunStateConflict: The batch has finished.
         """
-        members = map_envelopes(envelopes, lambda envelope: self._request(envelope).envelope)
+        members = map_envelopes(check_envelope_list(envelopes), lambda envelope: self._request(envelope).envelope)
         accepted = await self._submit_many(members)
         return [
             build_request(envelope).build_handle(result, self._dispatcher)

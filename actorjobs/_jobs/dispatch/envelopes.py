@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from typing import overload
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from typing import Final, overload
 
 from actorjobs import _codec as codec
 from actorjobs._model.run import Envelope, with_inherited_trace
+from actorjobs._support.validation import check_count
+from actorjobs.errors import InvalidOption
+
+MAX_RUNS: Final = 1_000_000
+"""The maximum number of runs in one call."""
+MAX_ITERATED_ENVELOPES: Final = 100_000
+"""The lower maximum for an iterator of envelopes, which take kilobytes each before they can be counted."""
+SPLIT_ADVICE: Final = "Split them across several calls."
 
 
 class Envelopes(Sequence[Envelope]):
@@ -45,6 +53,17 @@ class Envelopes(Sequence[Envelope]):
         """Return the same runs with another template, and each with the next `traceparent`."""
         entries = [(run_id, payload, unset, next(traceparents)) for run_id, payload, unset, _ in self.entries]
         return Envelopes(shared, entries, self.schema)
+
+
+def check_envelope_list(envelopes: Iterable[Envelope]) -> Sequence[Envelope]:
+    """Return the argument of `dispatch_many` as a sequence, rejecting a single envelope or too many."""
+    if isinstance(envelopes, Envelopes):
+        return envelopes
+    if isinstance(envelopes, Envelope):
+        raise InvalidOption("Expected a list of envelopes, got a single envelope. Use dispatch_many([envelope]).")
+    if isinstance(envelopes, Sized):
+        return check_count(envelopes, "envelopes", high=MAX_RUNS, hint=SPLIT_ADVICE)
+    return check_count(envelopes, "envelopes from an iterator", high=MAX_ITERATED_ENVELOPES, hint=SPLIT_ADVICE)
 
 
 def map_envelopes(envelopes: Sequence[Envelope], change: Callable[[Envelope], Envelope]) -> Sequence[Envelope]:
