@@ -50,6 +50,10 @@ class AdmissionPolicy(Protocol):
         """Return `False` if a plain insert is enough as long as it does not conflict."""
         ...
 
+    def can_split(self, connection: Connection, envelopes: Sequence[Envelope]) -> bool:
+        """Return `True` if the envelopes may be committed in several transactions."""
+        ...
+
     def admit(
         self,
         connection: Connection,

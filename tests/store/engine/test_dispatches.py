@@ -139,10 +139,16 @@ async def test_error_in_a_later_chunk_names_its_position_in_the_whole_insert(sto
 
 
 @pytest.mark.usefixtures("small_chunks")
-async def test_large_insert_with_keys_or_invalid_runs_is_atomic(store: Store) -> None:
+async def test_conflict_in_a_later_chunk_says_how_many_runs_were_dispatched(store: Store) -> None:
     [holder] = await insert_runs(store, envelope(idempotency_key="k", payload=run_id()))
-    with pytest.raises(IdempotencyConflict):
-        await store.dispatches.insert_all([envelope(), envelope(), envelope(idempotency_key="k")])
+    group = [envelope(), envelope(), envelope(idempotency_key="k")]
+    with pytest.raises(IdempotencyConflict, match=r"^Envelope 2: .* The first 2 envelopes were dispatched\.$"):
+        await store.dispatches.insert_all(group)
+    assert set(await list_ids(store)) == {holder, group[0].id, group[1].id}
+
+
+@pytest.mark.usefixtures("small_chunks")
+async def test_large_insert_with_invalid_runs_inserts_nothing(store: Store) -> None:
     with pytest.raises(InvalidOption, match=r"^Envelope 2: priority"):
         await store.dispatches.insert_all([envelope(), envelope(), envelope(priority=99)])
-    assert await list_ids(store) == [holder]
+    assert await list_ids(store) == []

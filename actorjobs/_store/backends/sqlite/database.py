@@ -235,8 +235,8 @@ class SqliteDatabase(Database):
             if is_lock_error(cause):
                 raise FileLocked(
                     f"Another writer has held the lock on {self.redacted_url} for {self._lock_timeout:g} s. "
-                    "Either a process was stopped in the middle of a write, or this dispatch is inside one of your "
-                    "own transactions. In that case, pass the transaction as tx=."
+                    "A process is making a large write or was stopped in the middle of a write, or this dispatch is "
+                    "inside one of your own transactions. In that case, pass the transaction as tx=."
                 ) from None
             raise unavailable_error(error, self) from error
 
