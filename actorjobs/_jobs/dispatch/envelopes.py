@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
-from typing import Final, overload
+from typing import Final, cast, overload
 
 from actorjobs import _codec as codec
 from actorjobs._model.run import Envelope, with_inherited_trace
@@ -59,7 +59,7 @@ def check_envelope_list(envelopes: Iterable[Envelope]) -> Sequence[Envelope]:
     """Return the argument of `dispatch_many` as a sequence, rejecting a single envelope or too many."""
     if isinstance(envelopes, Envelopes):
         return envelopes
-    if isinstance(envelopes, Envelope):
+    if isinstance(cast("object", envelopes), Envelope):
         raise InvalidOption("Expected a list of envelopes, got a single envelope. Use dispatch_many([envelope]).")
     if isinstance(envelopes, Sized):
         return check_count(envelopes, "envelopes", high=MAX_RUNS, hint=SPLIT_ADVICE)
