@@ -35,6 +35,8 @@ class Pacing:
     """
     defers_ordered_runs: bool = True
     """Whether a claim may leave locked or parked ordered runs to a later poll."""
+    has_waitlists: bool = True
+    """Whether claims may skip the partitions that wait for a limit, and leave some new partitions to a sweep."""
     waits_for_fsync: bool = True
     """Whether a SQLite commit waits until it is durable."""
 
@@ -46,6 +48,7 @@ _UNPACED = Pacing(
     cold_start_microseconds=0,
     unblock_delay_seconds=0.0,
     defers_ordered_runs=False,
+    has_waitlists=False,
     waits_for_fsync=False,
 )
 

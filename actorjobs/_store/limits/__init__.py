@@ -12,7 +12,8 @@ as `backends/postgres/limits.py`.
 
 1. `cursor.py` seeks from one partition to the next in the index of due runs
    (`find_partitions`). From time to time, `placement.py` moves the due runs that have no
-   partition yet into theirs (`lock_due`).
+   partition yet into theirs (`lock_due`). If many partitions wait for a limit, `finder.py`
+   lists only the others, from the `waitlist` in memory.
 2. `keys.py` locks the rows of those partitions' limit keys (`lock_keys`), which serializes
    the claims that share a key. It then counts the running runs (`count_running`).
 3. `limiter.py` computes the capacity of each key from its rule, its stored state, and that

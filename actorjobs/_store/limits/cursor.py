@@ -103,7 +103,7 @@ class PartitionCursor:
             self._misses = min(self._misses + 1, 10)
             return
         self._misses = 0
-        self._start_round()
+        self.start_round()
         [(partition_key, count)] = Counter(claim.partition_key for claim in claims).most_common(1)
         if count >= HOT_PARTITION_THRESHOLD:
             if self.hot != partition_key:
@@ -123,10 +123,11 @@ class PartitionCursor:
         if not is_complete or tried_hot_partition:
             self.hot = ""
             return False
-        self._start_round()
+        self.start_round()
         return True
 
-    def _start_round(self) -> None:
+    def start_round(self) -> None:
+        """Require every partition to be scanned again before the round is complete."""
         self._round_start = self._position
         self._has_wrapped = False
 

@@ -34,6 +34,11 @@ from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.database import RestartTransaction
 
 MAX_CONTENDED_KEYS = 10_000
+LAST_RESUME_KEY = "@last-resume"
+"""The name of a row whose state changes whenever an operator ends a pause or closes a breaker early.
+
+No limit has this name. A worker that skips waiting keys reads this row instead of theirs.
+"""
 
 _CLOSED = Rule(is_paused=True)
 

@@ -133,6 +133,12 @@ class Limiter:
         return max(slots, 0)
 
     @property
+    def waits_for_running(self) -> bool:
+        """Whether the end of a running run may free capacity, as a slot or as a successful probe."""
+        is_full = self.rule.concurrency is not None and self.running >= self.rule.concurrency
+        return is_full or self.probe_started_at is not None
+
+    @property
     def _next_probe_at(self) -> int:
         """The time at which the breaker allows the next probe.
 

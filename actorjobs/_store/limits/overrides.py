@@ -19,10 +19,11 @@ from actorjobs._jobs.dispatch.stored_fields import unstorable
 from actorjobs._jobs.limits.partition_key import PartitionKey, limit_name, limit_value
 from actorjobs._jobs.limits.partitions import Partitions
 from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, rule_from_json, rule_to_json
+from actorjobs._model.run import new_id
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
 from actorjobs._store.engine.workers import load_active_metadata
 from actorjobs._store.limits.budgets import Demand, measure_demand
-from actorjobs._store.limits.keys import KeyLocks, KeyRow, KeysLocked, LockedKeys, load_limiters
+from actorjobs._store.limits.keys import LAST_RESUME_KEY, KeyLocks, KeyRow, KeysLocked, LockedKeys, load_limiters
 from actorjobs._store.limits.limiter import Limiter
 from actorjobs._store.limits.ordering import Head, find_heads
 from actorjobs._store.limits.overtaking import find_out_of_order
@@ -238,10 +239,17 @@ def _resume_keys(connection: Connection, context: StoreContext, key: str) -> Non
     query = KeyRow.select(limit_keys).where(_has_state(context, key)).order_by(limit_keys.c.name).with_for_update()
     rows = KeyRow.read_all(connection.execute(query).mappings())
     limiters = {row.name: Limiter.load(Rule(), row.state) for row in rows}
+    was_blocked = any(limiter.until is not None or limiter.pause is not None for limiter in limiters.values())
     for limiter in limiters.values():
         limiter.close_breaker()
         limiter.end_pause()
-    KeyLocks(context).save(connection, LockedKeys(limiters, context.now(connection)))
+    now = context.now(connection)
+    locks = KeyLocks(context)
+    locks.save(connection, LockedKeys(limiters, now))
+    if was_blocked:
+        locks.add(connection, [LAST_RESUME_KEY])
+        state = orjson.dumps({"id": new_id()}).decode()
+        context.dialect.partition_sql.save_keys(connection, context.namespace, {LAST_RESUME_KEY: state}, now)
 
 
 # Claims send this statement, and their transactions accept only text.
