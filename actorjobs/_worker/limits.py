@@ -28,6 +28,8 @@ class LimitAwareStrategy:
         self._unlimited_jobs = {job: version for job, version in jobs.items() if not self._partitions.is_limited(job)}
         self._has_limited_jobs = len(self._unlimited_jobs) < len(jobs)
         self._next_check = 0.0
+        self._limited_due_at: float | None = None
+        """The time at which the last check expected that a limited run could start."""
         self.is_expensive = False
 
     async def claim(self, request: ClaimRequest, send: Callable[[ClaimRequest], Awaitable[ClaimResult]]) -> ClaimResult:
@@ -37,22 +39,33 @@ class LimitAwareStrategy:
             return await send(replace(request, partitioned=True))
         plain_request = replace(request, jobs=self._unlimited_jobs)
         if not self._needs_check():
-            return await send(plain_request)
+            return self._include_limited_due(await send(plain_request))
 
         # With `include_next_due`, even a single run is followed by another claim, which the plain runs need.
         limited = await send(replace(request, partitioned=True, include_next_due=True))
+        now = self._clock.monotonic()
         if limited.claims or limited.next_due == 0:  # There may be more limited runs.
+            self._limited_due_at = now
             return limited
-        self._next_check = self._clock.monotonic() + CHECK_INTERVAL
-        plain = await send(plain_request)
-        # Only the first result says when a rate limit allows the next start.
-        return replace(plain, next_due=earliest(limited.next_due, plain.next_due))
+        self._next_check = now + CHECK_INTERVAL
+        self._limited_due_at = None if limited.next_due is None else now + limited.next_due
+        return self._include_limited_due(await send(plain_request))
+
+    def _include_limited_due(self, plain: ClaimResult) -> ClaimResult:
+        """Claim again when a rate limit allows the next start, which a plain claim cannot report."""
+        if self._limited_due_at is None:
+            return plain
+        delay = max(self._limited_due_at - self._clock.monotonic(), 0.0)
+        return replace(plain, next_due=earliest(delay, plain.next_due))
 
     def _needs_check(self) -> bool:
         """Return `True` if a queue without limits must look for limited runs."""
         if self._clock.is_virtual and self._has_limited_jobs:  # No poll would find the runs of a skipped check.
             return True
-        if self._clock.monotonic() < self._next_check:
+        now = self._clock.monotonic()
+        if self._limited_due_at is not None and now >= self._limited_due_at:
+            return True
+        if now < self._next_check:
             return False
         return self._notifier.may_have_limited(self._queue, unpartitioned=self._has_limited_jobs)
 
