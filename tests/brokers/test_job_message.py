@@ -141,7 +141,7 @@ def test_foreign_and_unpacked_headers_are_accepted(headers: dict[str, object]) -
         {"actorjobs-tenant": "acme"},
         {"actorjobs-delay-seconds": 1},
         {PACKED: b"\xa1\x06Tenant"},
-        {PACKED: bytearray(b"actorjobs_delay"), "actorjobs-rejection-reason": ""},
+        {PACKED: b"actorjobs_delay", "actorjobs-rejection-reason": ""},
     ],
 )
 def test_header_that_would_be_ignored_is_rejected(headers: dict[str, object]) -> None:

@@ -42,12 +42,6 @@ RECONNECT_TIMEOUT = 5.0
 """The time that a dispatch waits for a connection, which covers a node's failover."""
 RECONNECT_POLL_INTERVAL = 0.05
 NACK_RETRY_DELAY = 0.25
-MAX_CHANNELS = 5000
-"""The number of channels after which a producer replaces its connection.
-
-Each nack or refusal closes a channel, and aio-pika 10.2.1 keeps about 4 kB per closed
-channel until the connection closes.
-"""
 
 
 class PublishRejected(BrokerUnavailable):
@@ -149,9 +143,7 @@ class JobPublisher:
     def __init__(self, url: BrokerUrl, namespace: str) -> None:
         self._user = url.user
         self._topology = Topology(namespace)
-        self._publisher = ConfirmedPublisher(self._open_channel)
-        self._opened_channels = 0
-        self._needs_new_connection = asyncio.Event()
+        self._publisher = ConfirmedPublisher(lambda connection: connection.aio_pika_channel())
         self._session = Session(
             role="produce", url=url, name=new_id()[-12:], work=self._idle, clock=SystemClock(), random=SystemRandom()
         )
@@ -182,17 +174,8 @@ class JobPublisher:
             await self._session.stop()
 
     async def _idle(self, _connection: Connection) -> None:
-        self._opened_channels = 0
-        self._needs_new_connection.clear()
         self._session.ready()
-        await self._needs_new_connection.wait()
-        raise BrokerUnavailable(f"Reconnecting, because {MAX_CHANNELS:,} channels have closed after failed publishes.")
-
-    async def _open_channel(self, connection: Connection) -> aio_pika.abc.AbstractChannel:
-        self._opened_channels += 1
-        if self._opened_channels > MAX_CHANNELS:
-            self._needs_new_connection.set()
-        return await connection.aio_pika_channel()
+        await asyncio.Event().wait()
 
     async def publish(self, queue: str, message: JobMessage) -> None:
         """Publish a job message, and wait until RabbitMQ has stored it.

@@ -240,14 +240,14 @@ def _read_route(message: DeliveredMessage) -> tuple[str, str]:
 
 def _decode_name(value: object) -> str | None:
     """Convert a header to the text that a delivery's exchange or routing key would have."""
-    if isinstance(value, bytes | bytearray):
+    if isinstance(value, bytes):
         return value.decode(errors="backslashreplace")
     return value if isinstance(value, str) else None
 
 
 def _decode(value: object) -> object:
     """Convert a byte string to text, because some clients send all strings as bytes."""
-    if not isinstance(value, bytes | bytearray):
+    if not isinstance(value, bytes):
         return value
     try:
         return value.decode()
@@ -272,12 +272,7 @@ def copy_properties(original: Basic.Properties, headers: Mapping[str, str]) -> B
     if isinstance(original, UnreadableProperties):
         return None
     original_headers: Mapping[str, Any] = original.headers or {}
-    copied_headers: dict[str, Any] = {}
-    for name, value in original_headers.items():
-        if isinstance(value, bytes):  # The driver decodes a binary string as `bytes`, but encodes only `bytearray`.
-            copied_headers[name] = bytearray(value)
-        elif name not in ("CC", "BCC"):
-            copied_headers[name] = value
+    copied_headers = {name: value for name, value in original_headers.items() if name not in ("CC", "BCC")}
     # RabbitMQ would act on these in the copy: it would expire it, reject it, or send it
     # to more queues.
     displaced = {"expiration": original.expiration, "user-id": original.user_id, "cc": original_headers.get("CC")}

@@ -11,7 +11,7 @@ from pamqp.commands import Connection, Exchange, Queue
 
 import actorjobs as aj
 from actorjobs._brokers.job_message import JobMessage
-from actorjobs._brokers.rabbitmq import JobPublisher, confirms, parse_broker_url
+from actorjobs._brokers.rabbitmq import JobPublisher, parse_broker_url
 from actorjobs._brokers.rabbitmq.confirms import PublishRejected
 from actorjobs.errors import BrokerUnavailable, UnknownQueue
 from tests.brokers.harness import URL, WORK
@@ -102,22 +102,6 @@ async def test_nacked_message_is_resent_for_five_seconds(publisher: JobPublisher
     with pytest.raises(BrokerUnavailable, match=rf"is full or has lost its quorum\. {UNKNOWN_OUTCOME}"):
         await (await publish(publisher))
     assert len(rabbit.published) in (20, 21)  # The sum of the delays is rounded.
-
-
-async def test_connection_is_replaced_after_many_closed_channels(
-    publisher: JobPublisher, rabbit: RecordingBroker, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(confirms, "MAX_CHANNELS", 3)
-    first = rabbit.link("produce")
-    rabbit.replies = ["nack"] * 2
-    await (await publish(publisher, "a"))
-    assert rabbit.open_links == [first]
-
-    rabbit.replies = ["nack"] * 2
-    await (await publish(publisher, "b"))
-    [second] = rabbit.open_links
-    assert second is not first
-    assert publisher.health is None
 
 
 async def test_missing_confirm_is_an_unknown_outcome(publisher: JobPublisher, rabbit: RecordingBroker) -> None:

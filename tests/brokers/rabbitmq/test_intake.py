@@ -42,7 +42,7 @@ def rejection_reason(rabbit: RecordingBroker) -> object:
 
 
 async def test_delivery_is_read_with_normalized_headers(worker: Worker) -> None:
-    headers = {"ActorJobs_Run_ID": bytearray(b"a"), "binary": bytearray(b"\xff"), "number": 0, "empty": None}
+    headers = {"ActorJobs_Run_ID": b"a", "binary": b"\xff", "number": 0, "empty": None}
     message = job(body=b"[1]", message_id="m", priority=7, user_id="ada", headers=headers)
     message.exchange = "events"
     message.routing_key = "user.created"
@@ -88,7 +88,7 @@ def route(prefix: str, exchange: object, routing_key: object) -> dict[str, objec
     [
         (route("x", "events", "federated"), "federated"),
         (route("x", "events", ""), ""),
-        (route("x", bytearray(b"events"), bytearray(b"caf\xe9")), r"caf\xe9"),
+        (route("x", b"events", b"caf\xe9"), r"caf\xe9"),
         (route("x", "events", "federated") | route("actorjobs", "events", "republished"), "republished"),
         (route("x", "events", "federated") | route("actorjobs", "", WORK), "federated"),
         (route("x", "", WORK) | route("actorjobs", "events", "republished"), "republished"),
