@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# aio-pika 10.2.1, aiormq 7.2.4, RabbitMQ 4.2.4: a robust channel is usable again after a reconnect, but without all of
+# aio-pika 10.2.11, aiormq 7.2.6, RabbitMQ 4.2.4: a robust channel is usable again after a reconnect, but without all of
 # its state. It is no longer transactional, so the rest of an open transaction is delivered although the commit fails.
-# Of several bindings to a headers exchange, which differ only in their arguments, only the last is restored.
 #
-# Expected before running: both, as a reviewer had reported.
-# Observed: `transaction: ChannelPreconditionFailed, delivered ['credit']` and `bindings: delivered ['refund']`.
+# Expected before running: this, as a reviewer had reported.
+# Observed: `transaction: ChannelPreconditionFailed, delivered ['credit']`.
 set -euo pipefail
 command -v micromamba > /dev/null || { echo "This script needs micromamba to install RabbitMQ from conda-forge."; exit 2; }
 folder=$(mktemp -d)
@@ -14,7 +13,7 @@ trap 'kill $(jobs -p) 2> /dev/null; wait; "$folder/env/bin/epmd" -kill > /dev/nu
 micromamba create --quiet --yes --root-prefix "$folder/root" --prefix "$folder/env" --override-channels -c conda-forge \
   rabbitmq-server=4.2.4 > /dev/null
 python3 -m venv "$folder/venv"
-"$folder/venv/bin/pip" install --quiet --disable-pip-version-check aio-pika==10.2.1 aiormq==7.2.4
+"$folder/venv/bin/pip" install --quiet --disable-pip-version-check aio-pika==10.2.11 aiormq==7.2.6
 echo '[].' > "$folder/plugins"
 PATH=$folder/env/bin:$PATH rabbitmq-server > "$folder/server" 2>&1 &
 for _ in $(seq 180); do (exec 3<> /dev/tcp/127.0.0.1/45682) 2> /dev/null && break; sleep 1; done
@@ -74,27 +73,15 @@ async def interrupt_transaction(connection):
     return f"{outcome}, delivered {await drain(queue)}"
 
 
-async def restore_bindings(connection):
-    channel = await connection.channel()
-    exchange = await channel.declare_exchange("events", "headers", durable=True)
-    queue = await channel.declare_queue(exclusive=True)
-    for kind in ("order", "refund"):
-        await queue.bind(exchange, "", arguments={"kind": kind})
-    await reconnect(connection, channel)
-    for kind in ("order", "refund"):
-        await exchange.publish(aio_pika.Message(kind.encode(), headers={"kind": kind}), "")
-    return f"delivered {await drain(queue)}"
-
-
 async def main():
     server = await asyncio.start_server(proxy, "127.0.0.1", 0)
     url = f"amqp://guest:guest@127.0.0.1:{server.sockets[0].getsockname()[1]}/"
     async with await aio_pika.connect_robust(url, reconnect_interval=0.5) as connection:
-        return await interrupt_transaction(connection), await restore_bindings(connection)
+        return await interrupt_transaction(connection)
 
 
-transaction, bindings = asyncio.run(main())
-print(f"transaction: {transaction}\nbindings: {bindings}")
-if (transaction, bindings) != ("ChannelPreconditionFailed, delivered ['credit']", "delivered ['refund']"):
+transaction = asyncio.run(main())
+print(f"transaction: {transaction}")
+if transaction != "ChannelPreconditionFailed, delivered ['credit']":
     raise SystemExit("The behavior has changed.")
 END

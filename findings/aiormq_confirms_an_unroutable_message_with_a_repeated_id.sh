@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# aio-pika 10.2.1, aiormq 7.2.4, RabbitMQ 4.2.4: with publisher confirms and `on_return_raises=True`, publishing a
+# aio-pika 10.2.11, aiormq 7.2.6, RabbitMQ 4.2.4: with publisher confirms and `on_return_raises=True`, publishing a
 # mandatory message to a queue that does not exist raises `PublishError`. The driver matches a returned message to its
 # publish by `message_id`, though. If two messages with the same ID are in flight, as with an application-level retry,
 # only one raises. The other is reported as confirmed although RabbitMQ discarded it.
@@ -15,7 +15,7 @@ trap 'kill $(jobs -p) 2> /dev/null; wait; "$folder/env/bin/epmd" -kill > /dev/nu
 micromamba create --quiet --yes --root-prefix "$folder/root" --prefix "$folder/env" --override-channels -c conda-forge \
   rabbitmq-server=4.2.4 > /dev/null
 python3 -m venv "$folder/venv"
-"$folder/venv/bin/pip" install --quiet --disable-pip-version-check aio-pika==10.2.1 aiormq==7.2.4
+"$folder/venv/bin/pip" install --quiet --disable-pip-version-check aio-pika==10.2.11 aiormq==7.2.6
 echo '[].' > "$folder/plugins"
 PATH=$folder/env/bin:$PATH rabbitmq-server > "$folder/server" 2>&1 &
 for _ in $(seq 180); do (exec 3<> /dev/tcp/127.0.0.1/45682) 2> /dev/null && break; sleep 1; done

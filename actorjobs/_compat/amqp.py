@@ -1,7 +1,8 @@
 """The internals of aiormq and pamqp.
 
 Importing this module replaces some of pamqp's decoders, because the driver has no hook
-for undecodable properties. The replacements apply only where `is_own_connection` is set.
+for undecodable properties or for the channel limit. The replacements apply only where
+`is_own_connection` or `channel_max` is set.
 """
 
 from __future__ import annotations
@@ -24,7 +25,17 @@ class UnreadableProperties(Basic.Properties):
 
 
 is_own_connection: ContextVar[bool] = ContextVar("actorjobs_amqp", default=False)
+channel_max: ContextVar[int | None] = ContextVar("actorjobs_channel_max", default=None)
+"""The channel limit to negotiate for a new connection."""
 _unmarshal_header = ContentHeader.unmarshal
+_unmarshal_tune = Connection.Tune.unmarshal
+
+
+def _unmarshal_tune_with_limit(self: Connection.Tune, data: bytes) -> None:
+    """Lower the broker's channel limit, which the driver sends back as its own."""
+    _unmarshal_tune(self, data)
+    if limit := channel_max.get():
+        self.channel_max = min(limit, self.channel_max or limit)  # 0 means unlimited.
 
 
 def _unmarshal_header_leniently(self: ContentHeader, data: bytes) -> None:
@@ -71,6 +82,7 @@ def _decode_precise_timestamp(data: bytes) -> tuple[int, datetime]:
 decode.METHODS["shortstr"] = _with_fallback(decode.short_str, _decode_binary_string)
 decode.METHODS["timestamp"] = decode.TABLE_MAPPING[b"T"] = _with_fallback(decode.timestamp, _decode_precise_timestamp)
 ContentHeader.unmarshal = _unmarshal_header_leniently  # type: ignore[method-assign]
+Connection.Tune.unmarshal = _unmarshal_tune_with_limit  # type: ignore[assignment, method-assign]
 
 
 def find_close_frame(error: BaseException) -> Connection.Close | None:

@@ -167,6 +167,7 @@ class Link:
         self.broker = broker
         self.address = address
         self.name = ""
+        self.tuning: ConnectionFrames.TuneOk | None = None
         self.reader = asyncio.StreamReader()
         self.channels: dict[int, Channel] = {}
         self.transport = self
@@ -214,6 +215,8 @@ class Link:
             case ConnectionFrames.StartOk():
                 self.name = str(frame.client_properties.get("connection_name"))
                 self.send(ConnectionFrames.Tune(channel_max=2047, frame_max=131_072))
+            case ConnectionFrames.TuneOk():
+                self.tuning = frame
             case ConnectionFrames.Open():
                 self.send(ConnectionFrames.OpenOk())
             case ConnectionFrames.Close():

@@ -86,6 +86,7 @@ async def admin(any_url: str) -> AsyncGenerator[AsyncEngine]:
         f"postgresql://user:{SECRET}@localhost/jobs?sslmode=perhaps",
         f"postgresql://user:{SECRET}@localhost/jobs?pool=7",
         f"postgresql://user:{SECRET}@localhost/jobs?prepared_statements=maybe",
+        f"postgresql://user:{SECRET}@localhost/jobs?prepared_statement_cache_size=-1",
         f"postgresql://user:{SECRET}@localhost/jobs?target_session_attrs=writer",
         f"postgresql://user:{SECRET}@localhost/jobs?pool_size=1",
         f"postgresql://user:{SECRET}@localhost/jobs?listen=other:port",
@@ -96,8 +97,7 @@ async def admin(any_url: str) -> AsyncGenerator[AsyncEngine]:
         f"mysql://user:{SECRET}@localhost/",
         f"mysql://user:{SECRET}@localhost/jobs?ssl=perhaps",
         f"mysql://user:{SECRET}@localhost/jobs?pool_size=many",
-        f"mysql://user:{SECRET}@localhost/jobs?charset=latin1",
-        f"mysql://user:{SECRET}@localhost/jobs?unix_socket=/tmp/x",
+        f"mysql://user:{SECRET}@localhost/jobs?charset=utf8mb4?ssl=verify",
     ],
 )
 async def test_invalid_url_is_rejected_with_one_line_error(url: str) -> None:

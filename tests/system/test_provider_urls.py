@@ -260,3 +260,12 @@ async def test_invalid_options_are_rejected_with_advice(scheme: str, options: st
     with pytest.raises(InvalidOption, match=advice) as raised:
         await open_database(f"{scheme}://user:{SECRET}@localhost/jobs?{options}", SystemClock())
     assert SECRET not in str(raised.value)
+
+
+async def test_mysql_unix_socket(mariadb_tls: str, tmp_path: Path) -> None:
+    path = await query(mariadb_tls, "SELECT @@socket")
+    url = "mysql://root@/information_schema?charset=utf8mb4&unix_socket="
+    client = "SELECT host FROM information_schema.processlist WHERE id = CONNECTION_ID()"
+    assert await query(f"{url}{path}\n", client) == "localhost"  # A TCP client has a port.
+    with pytest.raises(StoreUnavailable, match="No such file"):
+        await query(f"{url}{tmp_path}/missing", client)

@@ -11,6 +11,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from random import SystemRandom
 from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
@@ -141,7 +142,6 @@ class JobPublisher:
     """The connection of a `Producer`. It declares nothing, so a typo creates no queue."""
 
     def __init__(self, url: BrokerUrl, namespace: str) -> None:
-        self._user = url.user
         self._topology = Topology(namespace)
         self._publisher = ConfirmedPublisher(lambda connection: connection.aio_pika_channel())
         self._session = Session(
@@ -187,17 +187,17 @@ class JobPublisher:
         self._in_flight += 1
         self._is_idle.clear()
         try:
-            await self._publish(self._topology.work_queue(queue), build_message(message, self._user))
+            await self._publish(self._topology.work_queue(queue), message)
         finally:
             self._in_flight -= 1
             if not self._in_flight:
                 self._is_idle.set()
 
-    async def _publish(self, queue: str, message: aio_pika.Message) -> None:
+    async def _publish(self, queue: str, message: JobMessage) -> None:
         """Publish, and resend after a nack or a disconnect. The run ID makes that safe."""
 
-        def send(channel: aio_pika.abc.AbstractChannel) -> Awaitable[object]:
-            return channel.default_exchange.publish(message, queue, mandatory=True)
+        def send(user: str | None, channel: aio_pika.abc.AbstractChannel) -> Awaitable[object]:
+            return channel.default_exchange.publish(build_message(message, user), queue, mandatory=True)
 
         loop = asyncio.get_running_loop()
         deadline = loop.time() + RECONNECT_TIMEOUT
@@ -210,7 +210,9 @@ class JobPublisher:
             if await connection.is_blocked():
                 raise _dispatch_error(BLOCKED_MESSAGE, may_be_published=unconfirmed is not None)
             try:
-                await self._publisher.publish(connection, queue, message.message_id, send)
+                await self._publisher.publish(
+                    connection, queue, message.message_id, partial(send, connection.publisher)
+                )
             except PublishRejected:
                 raise
             except PublishNacked as error:  # A worker may be about to drain the queue's notifications.

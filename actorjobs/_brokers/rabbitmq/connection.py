@@ -30,7 +30,7 @@ from pamqp.exceptions import AMQPInternalError
 
 from actorjobs._brokers.rabbitmq.replies import is_capacity_limit, is_channel_limit
 from actorjobs._brokers.rabbitmq.url import BrokerUrl
-from actorjobs._compat.amqp import find_close_frame, is_own_connection
+from actorjobs._compat.amqp import channel_max, find_close_frame, is_own_connection
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._support.text import one_line
 from actorjobs._tasks import Background, Cancellation, guard_cancellation, start_task
@@ -133,11 +133,13 @@ def _retrieve_exception(task: asyncio.Future[Any]) -> None:
 class Connection:
     """A single connection to the broker."""
 
-    def __init__(self, driver_connection: aio_pika.abc.AbstractConnection, host: str) -> None:
+    def __init__(self, driver_connection: aio_pika.abc.AbstractConnection, host: str, publisher: str | None) -> None:
         assert driver_connection.transport is not None
         self.connection = driver_connection
         self._connection: AbstractConnection = driver_connection.transport.connection
         self.host = host
+        self.publisher = publisher
+        """The only `user_id` that RabbitMQ accepts on this connection, if it is known."""
         self.lost = _closing_future(self._connection)
 
     @classmethod
@@ -157,16 +159,18 @@ class Connection:
         with suppress_instrumentation():
             context = copy_context()  # The driver's reader task inherits this context.
         context.run(is_own_connection.set, True)
-        opening = asyncio.create_task(driver_connection.connect(timeout=TIMEOUT_SECONDS), context=context)
+        context.run(channel_max.set, url.channel_max)
+        timeout = url.connect_timeout_seconds or TIMEOUT_SECONDS
+        opening = asyncio.create_task(driver_connection.connect(timeout=timeout), context=context)
         try:
-            await call_driver(opening, timeout=TIMEOUT_SECONDS + 1)
+            await call_driver(opening, timeout=timeout + 1)
         except asyncio.CancelledError:
             await _abort_connect(opening, driver_connection)
             raise
         except BrokerUnavailable as error:
             await _abort_connect(opening, driver_connection)
-            raise _connection_error(error, url, f"{host}:{port}") from None
-        return cls(driver_connection, f"{host}:{port}")
+            raise _connection_error(error, url, f"{host}:{port}", timeout) from None
+        return cls(driver_connection, f"{host}:{port}", url.publisher)
 
     @classmethod
     async def connect_any(cls, url: BrokerUrl, hosts: Sequence[tuple[str, int]], *, name: str) -> Connection:
@@ -296,11 +300,13 @@ async def connect_first(url: BrokerUrl, *, name: str) -> AsyncGenerator[Connecti
         await connection.close()
 
 
-def _connection_error(error: BrokerUnavailable, url: BrokerUrl, host: str) -> BrokerUnavailable:
+def _connection_error(error: BrokerUnavailable, url: BrokerUrl, host: str, timeout: float) -> BrokerUnavailable:
     """Build the error for a failed connection, classified by whether retrying can help."""
     cause = error.__cause__
     if cause is None:
         return BrokerUnavailable(f"{host}: {error}")
+    if isinstance(cause, TimeoutError):
+        return BrokerUnavailable(f"{host}: No response within {timeout:g} s.")
     # The driver has no specific error for a broker that refuses to open the virtual host.
     close = find_close_frame(cause) if isinstance(cause, InvalidFrameError) else None
     if close is not None:

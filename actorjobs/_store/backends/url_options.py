@@ -3,23 +3,14 @@
 from __future__ import annotations
 
 import os
-import re
 import ssl
 from collections.abc import Collection, Sequence
 from typing import Any
 
 from sqlalchemy.engine import URL
 
-from actorjobs.errors import InvalidOption, describe
-
-
-def describe_option(value: object) -> str:
-    """Describe the value of a URL option for an error message.
-
-    Only a single word is quoted. After a mistyped separator, the value includes the
-    rest of the URL, which may contain a password.
-    """
-    return repr(value) if isinstance(value, str) and re.fullmatch(r"[\w-]{0,32}", value) else describe(value)
+from actorjobs._support.url_options import describe_option
+from actorjobs.errors import InvalidOption
 
 
 def read_options(url: URL, scheme: str, *, repeatable: Collection[str] = ()) -> dict[str, Any]:

@@ -63,6 +63,12 @@ def test_hosts(host: str, port: object, expected: str) -> None:
     assert url_for("postgresql", {}, HOST=host, PORT=port) == f"postgresql://ann:x@{expected}"
 
 
+@pytest.mark.parametrize("port", ["", 3306])
+def test_mysql_socket_as_host(port: object) -> None:
+    url = make_url(url_for("mysql", {}, HOST="/cloudsql/shop:region:db", PORT=port))
+    assert (url.username, url.host, url.query) == ("ann", None, {"unix_socket": "/cloudsql/shop:region:db"})
+
+
 @pytest.mark.parametrize(
     ("vendor", "name", "value"),
     [

@@ -36,6 +36,7 @@ from actorjobs._store.sql.pooled import (
     pool_options,
     set_tcp_timeouts,
 )
+from actorjobs._support.url_options import describe_option
 from actorjobs.errors import InvalidOption
 
 T = TypeVar("T")
@@ -235,6 +236,12 @@ def _driver_settings(url: URL) -> tuple[URL, dict[str, Any], dict[str, Any]]:
         "init_command": _SESSION,
         "connect_timeout": pop_connect_timeout(query) or CONNECT_TIMEOUT_SECONDS,
     }
+    # The server converts between utf8mb4 and any column's character set, so no other is needed.
+    charset = query.pop("charset", "utf8mb4")
+    if not charset.isalnum():
+        raise InvalidOption(f"charset must be the name of a character set. Got {describe_option(charset)}.")
+    if path := query.pop("unix_socket", None):
+        arguments["unix_socket"] = path
     if context := pop_ssl_context(query):
         arguments["ssl"] = context
     else:

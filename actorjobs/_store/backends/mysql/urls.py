@@ -10,6 +10,8 @@ OPTIONS = (
     "ssl_key",
     "allow_public_key_retrieval",
     "enable_cleartext_plugin",
+    "charset",
+    "unix_socket",
     "connect_timeout",
     "pool_size",
 )

@@ -7,8 +7,8 @@ from typing import Any
 
 from sqlalchemy.engine import URL, make_url
 
-from actorjobs._store.backends.url_options import describe_option, pop_choice
-from actorjobs.errors import InvalidOption
+from actorjobs._store.backends.url_options import pop_choice
+from actorjobs._support.url_options import pop_integer
 
 _TCP_OPTIONS = {
     "keepalives_idle": ("TCP_KEEPIDLE", 32767),
@@ -28,22 +28,36 @@ FIXED_OPTIONS = {
 OPTIONS = (
     *("sslmode", "sslrootcert", "sslcert", "sslkey", "sslpassword", "sslcrl", "sslnegotiation", "channel_binding"),
     *("connect_timeout", "options", "target_session_attrs", "application_name", "fallback_application_name"),
-    *("host", "port", "passfile", "keepalives", *_TCP_OPTIONS, *FIXED_OPTIONS),
-    *("pool_size", "listen", "prepared_statements", "pgbouncer"),
+    *("host", "port", "user", "password", "passfile", "keepalives", *_TCP_OPTIONS, *FIXED_OPTIONS),
+    *("pool_size", "listen", "prepared_statements", "prepared_statement_cache_size", "pgbouncer"),
 )
 
 _SEVERAL_HOSTS = re.compile(r"(?P<before>postgres[^:]*://([^@/]*@)?)(?P<hosts>[^@/?]*,[^@/?]*)(?P<after>.*)", re.DOTALL)
+_LOGIN_OPTION = re.compile(r"[?&](user|password)=[^&]*")
 
 
 def parse_url(text: str) -> URL:
     """Parse a URL, allowing libpq's `postgres://` and `user@one:1,two:2/name` forms."""
+    # SQLAlchemy would take the text after an "@" for the host, even in the query.
+    text = _LOGIN_OPTION.sub(lambda option: option[0].replace("@", "%40"), text)
     match = _SEVERAL_HOSTS.fullmatch(text)
     if match is None:
         url = make_url(text)
     else:
         hosts = [("host", host) for host in match["hosts"].split(",")]
         url = make_url(match["before"] + match["after"]).update_query_pairs(hosts)
+    url = _move_login(url)
     return url.set(drivername="postgresql") if url.get_backend_name() == "postgres" else url
+
+
+def _move_login(url: URL) -> URL:
+    """Move `user` and `password` from the query to where they are masked and renewed.
+
+    As in libpq, the last value takes precedence.
+    """
+    user = url.normalized_query.get("user", [None])[-1]
+    password = url.normalized_query.get("password", [None])[-1]
+    return url.set(username=user, password=password).difference_update_query(["user", "password"])
 
 
 def pop_socket_options(query: dict[str, Any]) -> dict[str, int]:
@@ -54,9 +68,6 @@ def pop_socket_options(query: dict[str, Any]) -> dict[str, int]:
     """
     options = {"SO_KEEPALIVE": int(pop_choice(query, "keepalives", ("0", "1")) or 1)}
     for name, (socket_option, maximum) in _TCP_OPTIONS.items():
-        value: str = query.pop(name, "0")
-        if not (value.isdecimal() and len(value) <= 10 and int(value) <= maximum):
-            raise InvalidOption(f"{name} must be an integer from 0 to {maximum}. Got {describe_option(value)}.")
-        if int(value):
-            options[socket_option] = int(value)
+        if value := pop_integer(query, name, maximum):
+            options[socket_option] = value
     return options
