@@ -82,13 +82,13 @@ class Settings(BaseSettings):
 
     app: str | None = None
     """The runtime that the CLI loads, as `module:attribute`."""
-    store_url: str = Field(default=DEFAULT_STORE, min_length=1)
+    store_url: str = Field(default=DEFAULT_STORE, min_length=1, repr=False)
     """The URL of the SQLite, PostgreSQL, or MySQL database that stores the runs.
 
     The default applies only without a broker. With RabbitMQ, a runtime raises
     `InvalidOption` when it opens unless the store is set, even if it is SQLite.
     """
-    broker_url: str = Field(default=EMBEDDED, min_length=1)
+    broker_url: str = Field(default=EMBEDDED, min_length=1, repr=False)
     """The RabbitMQ URL, or `embedded` to run without a broker."""
     broker_declare: bool = True
     """Whether to declare missing RabbitMQ exchanges and queues.
