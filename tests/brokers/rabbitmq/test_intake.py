@@ -352,5 +352,12 @@ def test_properties_are_copied_only_if_they_fit_in_a_frame() -> None:
 
 
 def test_properties_that_cannot_be_encoded_are_not_copied() -> None:
+    escaped_binary_id = r"\xff" * 100
+    assert copy_properties(Basic.Properties(message_id=escaped_binary_id), {}) is None
+
+
+def test_nested_binary_headers_are_copied() -> None:
     headers: Any = {"nested": [b"\xff"]}
-    assert copy_properties(Basic.Properties(headers=headers), {}) is None
+    copy = copy_properties(Basic.Properties(headers=headers), {})
+    assert copy is not None
+    assert copy.headers == headers

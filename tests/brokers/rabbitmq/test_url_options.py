@@ -6,6 +6,7 @@ import asyncio
 import time
 
 import pytest
+from pamqp.commands import Connection
 
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq import connect_first, parse_broker_url
@@ -13,7 +14,7 @@ from actorjobs.errors import BrokerUnavailable
 from tests.brokers.harness import URL
 from tests.brokers.pools import quick
 from tests.brokers.recording import RecordingBroker
-from tests.brokers.virtual_time import settle
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("text", ["amqp://u:p@h/\n", " amqp://u:p@h\r\n", "pyamqp://u:p@h//"])
@@ -44,10 +45,9 @@ async def test_rabbitmq_enforces_channel_max(rabbitmq_server: str) -> None:
             await connection.channel()
 
 
-@pytest.mark.usefixtures("rabbit")
 @pytest.mark.parametrize("seconds", [0.5, 30])
-async def test_connection_timeout_is_in_milliseconds(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    monkeypatch.setattr(asyncio, "open_connection", lambda *_args, **_options: asyncio.Event().wait())
+async def test_connection_timeout_is_in_milliseconds(rabbit: RecordingBroker, seconds: float) -> None:
+    rabbit.ignored.add(Connection.Open)
     url = parse_broker_url(f"{URL}?connection_timeout={seconds * 1000:.0f}")
     started_at = time.monotonic()
     with pytest.raises(BrokerUnavailable, match=f"No response within {seconds} s"):
@@ -63,12 +63,14 @@ async def test_producer_names_the_user_of_its_url(rabbit: RecordingBroker, login
     assert [message.properties.user_id for message in rabbit.published] == [user_id]
 
 
-async def test_producer_names_the_user_of_its_current_connection(rabbit: RecordingBroker) -> None:
+async def test_producer_names_the_user_of_its_current_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    rabbit = RecordingBroker()  # The URL's function runs in a thread, so this test needs real time.
+    monkeypatch.setattr(asyncio, "open_connection", rabbit.open_connection)
     urls = ["amqp://old:x@broker"]
     async with aj.Producer(lambda: urls[-1]):
         urls.append("amqp://new:x@broker")
         await quick.dispatch()
         rabbit.link("produce").close()
-        await settle()
+        await until(lambda: len(rabbit.links) == 2)
         await quick.dispatch()
     assert [message.properties.user_id for message in rabbit.published] == ["old", "new"]
