@@ -11,6 +11,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from random import SystemRandom
 from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
@@ -42,12 +43,6 @@ RECONNECT_TIMEOUT = 5.0
 """The time that a dispatch waits for a connection, which covers a node's failover."""
 RECONNECT_POLL_INTERVAL = 0.05
 NACK_RETRY_DELAY = 0.25
-MAX_CHANNELS = 5000
-"""The number of channels after which a producer replaces its connection.
-
-Each nack or refusal closes a channel, and aio-pika 10.2.1 keeps about 4 kB per closed
-channel until the connection closes.
-"""
 
 
 class PublishRejected(BrokerUnavailable):
@@ -147,11 +142,8 @@ class JobPublisher:
     """The connection of a `Producer`. It declares nothing, so a typo creates no queue."""
 
     def __init__(self, url: BrokerUrl, namespace: str) -> None:
-        self._user = url.user
         self._topology = Topology(namespace)
-        self._publisher = ConfirmedPublisher(self._open_channel)
-        self._opened_channels = 0
-        self._needs_new_connection = asyncio.Event()
+        self._publisher = ConfirmedPublisher(lambda connection: connection.aio_pika_channel())
         self._session = Session(
             role="produce", url=url, name=new_id()[-12:], work=self._idle, clock=SystemClock(), random=SystemRandom()
         )
@@ -182,17 +174,8 @@ class JobPublisher:
             await self._session.stop()
 
     async def _idle(self, _connection: Connection) -> None:
-        self._opened_channels = 0
-        self._needs_new_connection.clear()
         self._session.ready()
-        await self._needs_new_connection.wait()
-        raise BrokerUnavailable(f"Reconnecting, because {MAX_CHANNELS:,} channels have closed after failed publishes.")
-
-    async def _open_channel(self, connection: Connection) -> aio_pika.abc.AbstractChannel:
-        self._opened_channels += 1
-        if self._opened_channels > MAX_CHANNELS:
-            self._needs_new_connection.set()
-        return await connection.aio_pika_channel()
+        await asyncio.Event().wait()
 
     async def publish(self, queue: str, message: JobMessage) -> None:
         """Publish a job message, and wait until RabbitMQ has stored it.
@@ -204,17 +187,17 @@ class JobPublisher:
         self._in_flight += 1
         self._is_idle.clear()
         try:
-            await self._publish(self._topology.work_queue(queue), build_message(message, self._user))
+            await self._publish(self._topology.work_queue(queue), message)
         finally:
             self._in_flight -= 1
             if not self._in_flight:
                 self._is_idle.set()
 
-    async def _publish(self, queue: str, message: aio_pika.Message) -> None:
+    async def _publish(self, queue: str, message: JobMessage) -> None:
         """Publish, and resend after a nack or a disconnect. The run ID makes that safe."""
 
-        def send(channel: aio_pika.abc.AbstractChannel) -> Awaitable[object]:
-            return channel.default_exchange.publish(message, queue, mandatory=True)
+        def send(user: str | None, channel: aio_pika.abc.AbstractChannel) -> Awaitable[object]:
+            return channel.default_exchange.publish(build_message(message, user), queue, mandatory=True)
 
         loop = asyncio.get_running_loop()
         deadline = loop.time() + RECONNECT_TIMEOUT
@@ -227,7 +210,9 @@ class JobPublisher:
             if await connection.is_blocked():
                 raise _dispatch_error(BLOCKED_MESSAGE, may_be_published=unconfirmed is not None)
             try:
-                await self._publisher.publish(connection, queue, message.message_id, send)
+                await self._publisher.publish(
+                    connection, queue, message.message_id, partial(send, connection.publisher)
+                )
             except PublishRejected:
                 raise
             except PublishNacked as error:  # A worker may be about to drain the queue's notifications.

@@ -42,7 +42,7 @@ def rejection_reason(rabbit: RecordingBroker) -> object:
 
 
 async def test_delivery_is_read_with_normalized_headers(worker: Worker) -> None:
-    headers = {"ActorJobs_Run_ID": bytearray(b"a"), "binary": bytearray(b"\xff"), "number": 0, "empty": None}
+    headers = {"ActorJobs_Run_ID": b"a", "binary": b"\xff", "number": 0, "empty": None}
     message = job(body=b"[1]", message_id="m", priority=7, user_id="ada", headers=headers)
     message.exchange = "events"
     message.routing_key = "user.created"
@@ -88,7 +88,7 @@ def route(prefix: str, exchange: object, routing_key: object) -> dict[str, objec
     [
         (route("x", "events", "federated"), "federated"),
         (route("x", "events", ""), ""),
-        (route("x", bytearray(b"events"), bytearray(b"caf\xe9")), r"caf\xe9"),
+        (route("x", b"events", b"caf\xe9"), r"caf\xe9"),
         (route("x", "events", "federated") | route("actorjobs", "events", "republished"), "republished"),
         (route("x", "events", "federated") | route("actorjobs", "", WORK), "federated"),
         (route("x", "", WORK) | route("actorjobs", "events", "republished"), "republished"),
@@ -352,5 +352,12 @@ def test_properties_are_copied_only_if_they_fit_in_a_frame() -> None:
 
 
 def test_properties_that_cannot_be_encoded_are_not_copied() -> None:
+    escaped_binary_id = r"\xff" * 100
+    assert copy_properties(Basic.Properties(message_id=escaped_binary_id), {}) is None
+
+
+def test_nested_binary_headers_are_copied() -> None:
     headers: Any = {"nested": [b"\xff"]}
-    assert copy_properties(Basic.Properties(headers=headers), {}) is None
+    copy = copy_properties(Basic.Properties(headers=headers), {})
+    assert copy is not None
+    assert copy.headers == headers
