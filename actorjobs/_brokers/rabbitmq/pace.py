@@ -7,13 +7,17 @@ import math
 from actorjobs._brokers.notifier import PoolLoad
 from actorjobs._support.clock import Clock
 
+STAY_FAST_ATTEMPTS = 8
+"""The number of attempts per slot and tick above which a fast pool stays fast."""
+
 
 class Pace:
     """The recent throughput of a pool.
 
     A pool with short runs becomes fast as soon as it has ended more than two attempts
-    per slot since the last tick. Only a tick can make it slow again, which keeps the
-    prefetch count from flapping.
+    per slot since the last tick. Only a tick can make it slow again. A busy pool stays
+    fast until its runs take well over the threshold for short runs, because each change of
+    the prefetch count republishes the held messages.
     """
 
     def __init__(self, load: PoolLoad, clock: Clock) -> None:
@@ -32,7 +36,8 @@ class Pace:
 
     def tick(self) -> None:
         """Evaluate the interval that has just ended, and start the next."""
-        self.is_fast = self._is_fast_since_tick()
+        is_busy = self.attempts_ended - self._ended_at_tick > STAY_FAST_ATTEMPTS * self._load.concurrency
+        self.is_fast = (self.is_fast and is_busy) or self._is_fast_since_tick()
         self._ended_at_tick = self.attempts_ended
 
     def _is_fast_since_tick(self) -> bool:

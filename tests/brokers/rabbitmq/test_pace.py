@@ -48,6 +48,22 @@ def test_only_a_tick_makes_a_pool_slow_again(load: Load, clock: aj.VirtualClock)
     assert not pace.is_fast
 
 
+def test_fast_pool_with_longer_runs_stays_fast_above_eight_attempts_per_slot(
+    load: Load, clock: aj.VirtualClock
+) -> None:
+    pace = Pace(load, clock)
+    end_attempts(pace, 25)
+    load.average_seconds = 0.06
+    pace.tick()
+    assert pace.is_fast
+    end_attempts(pace, 24)
+    pace.tick()
+    assert not pace.is_fast
+    end_attempts(pace, 25)
+    pace.tick()
+    assert not pace.is_fast
+
+
 async def test_claim_is_recent_from_the_first_check_that_follows_it(load: Load, clock: aj.VirtualClock) -> None:
     pace = Pace(load, clock)
     assert not pace.has_claimed_within(1.0)
