@@ -16,8 +16,8 @@ PREFETCH_SECONDS = 1.0
 """The interval between checks for stalled prefetched runs.
 
 If no actor takes a run for a whole interval, the running handlers have become slow, and
-the prefetched runs are released to other workers. Runs that are waiting for an actor to
-be replaced are kept.
+the prefetched runs are released to other workers. So are those of a deep prefetch, once the
+runs are no longer short. Runs that are waiting for an actor to be replaced are kept.
 """
 
 
@@ -114,19 +114,23 @@ class Crew:
             self._timer = self.clock.call_later(PREFETCH_SECONDS, partial(self._check_mailbox, self.runs_taken))
 
     def _check_mailbox(self, runs_taken: int) -> None:
-        """Release the waiting runs if no actor has taken a run since the last check."""
+        """Release the waiting runs if the actors have become too slow for them."""
         self._timer = None
         if len(self.mailbox) == 0:
             return
         if self._awaits_replacement():
             self.release_matching(self._cannot_wait)
             self.watch_mailbox()
-        elif self.mailbox.has_reservations or self.runs_taken > runs_taken:
+        elif self.mailbox.has_reservations or (self.runs_taken > runs_taken and not self._has_surplus()):
             self.mailbox.end_reservations()
             self.watch_mailbox()
         else:
             self.load.average_seconds = INITIAL_AVERAGE_SECONDS
             self.release_unstarted()
+
+    def _has_surplus(self) -> bool:
+        """Return whether more than one run per actor is waiting, although runs are no longer short."""
+        return len(self.mailbox) > len(self.actors) and not self.load.has_short_runs
 
     def _awaits_replacement(self) -> bool:
         """Return whether an instance is being replaced, and its start has not failed."""
