@@ -45,8 +45,11 @@ Without prefetching, each actor would wait for a commit after every run.
 DEEP_PREFETCH_THRESHOLD_SECONDS = 0.005
 """The average run duration below which a pool prefetches six runs per actor.
 
-This applies only if the pool's claims are expensive.
+A crash uses up no attempt of a prefetched run, and counts at most once toward making it
+poison, because every later loss needs a recorded start (`is_charged`).
 """
+MAX_DEEP_PREFETCH = 60
+"""The limit on deep prefetching, unless claims are expensive. Larger claims save little per run."""
 
 INITIAL_AVERAGE_SECONDS = 1.0
 """The average run duration to assume until the first run has finished."""
@@ -116,18 +119,19 @@ class Load:
         """
         while True:
             actors = min(self.concurrency + self.lent, self.ready)
-            if self.has_expensive_claims and self.average_seconds < DEEP_PREFETCH_THRESHOLD_SECONDS:
-                prefetch = 6 * actors
-            elif self.has_short_runs:
-                prefetch = actors
-            else:
-                prefetch = 0
             excess_settlements = max(self.settling - self.concurrency, 0)
-            free = actors + prefetch - self.occupied - excess_settlements
+            free = actors + self._count_prefetch(actors) - self.occupied - excess_settlements
             if free > 0 and not (self.is_paused or self.is_paused_for_candidate):
                 return free
             self.changed.clear()
             await self.changed.wait()
+
+    def _count_prefetch(self, actors: int) -> int:
+        if self.average_seconds >= DEEP_PREFETCH_THRESHOLD_SECONDS:
+            return actors if self.has_short_runs else 0
+        if self.has_expensive_claims:
+            return 6 * actors
+        return max(actors, min(6 * actors, MAX_DEEP_PREFETCH))
 
 
 @dataclass(eq=False, repr=False)

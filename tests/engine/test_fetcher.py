@@ -42,7 +42,9 @@ async def fail_claim(engine: Engine) -> None:
         pytest.param({"settling": 7}, 1, id="more settlements than actors"),
         pytest.param({"average_seconds": 0.05}, 4, id="slow runs"),
         pytest.param({"average_seconds": 0.049, "ready": 3}, 6, id="short runs"),
-        pytest.param({"average_seconds": 0.004}, 8, id="very short runs"),
+        pytest.param({"average_seconds": 0.004}, 28, id="very short runs"),
+        pytest.param({"average_seconds": 0.004, "concurrency": 20, "ready": 20}, 80, id="very short, medium pool"),
+        pytest.param({"average_seconds": 0.004, "concurrency": 100, "ready": 100}, 200, id="very short, large pool"),
         pytest.param({"average_seconds": 0.005, "has_expensive_claims": True}, 8, id="short and expensive"),
         pytest.param({"average_seconds": 0.004, "has_expensive_claims": True}, 28, id="very short and expensive"),
     ],
@@ -109,7 +111,10 @@ async def test_recent_poll_spares_the_query_for_the_next_due_time(
     assert [request.include_next_due for request in engine.store.requests] == [False]
 
 
-async def test_pool_prefetches_deeply_only_while_its_strategy_is_expensive(engine: Engine) -> None:
+async def test_prefetch_exceeds_its_limit_only_while_the_strategy_is_expensive(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("actorjobs._engine.fetcher.MAX_DEEP_PREFETCH", 1)
     pool = await engine.start_pool()
     pool.load.average_seconds = 0.001
     for is_expensive in (True, False, False):
