@@ -22,12 +22,16 @@ from actorjobs.errors import NoRuntime, StoreUnavailable
 
 _Wait: TypeAlias = asyncio.Future[RunStamp | None]
 
+SIGNAL_AFTER_SECONDS = 0.03
+"""The age at which a wait requests a signal. Until then, its polls are frequent enough."""
+
 
 class Results(Subscriber):
     """The callers in this process that are waiting for runs to finish or change.
 
     Runs that finish in this process need no query. For the others, each wait has its own
-    backoff, and the waits that are due together share a query.
+    backoff, and the waits that are due together share a query. On PostgreSQL, a signal
+    from the worker usually ends a wait before its next poll (`_store/result_signals.py`).
     """
 
     def __init__(self, store: Store, clock: Clock) -> None:
@@ -38,6 +42,8 @@ class Results(Subscriber):
         """The waits that any change ends, each with the last stamp that its caller has seen."""
         self._polls: dict[float, dict[str, float]] = {}
         """The runs of each upcoming poll by its time, each with the start of its latest wait."""
+        self._requested: set[str] = set()
+        """The awaited runs for which a signal has been requested."""
         self._has_new_poll = asyncio.Event()
         self._is_closed = False
         self.waiters = 0
@@ -46,11 +52,15 @@ class Results(Subscriber):
 
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
         if state in TERMINAL:
-            self._wake(settlement.claim.run_id)
+            self._report_finished(settlement.claim.run_id)
 
     def changed(self, change: Observation) -> None:
         if change.run_id is not None and change.event in TERMINAL_EVENTS:
-            self._wake(change.run_id)
+            self._report_finished(change.run_id)
+
+    def _report_finished(self, run_id: str) -> None:
+        self._wake(run_id)
+        self._store.result_signals.signal(run_id)
 
     def _wake(self, run_id: str) -> None:
         """Wake the callers that are waiting for a finished or deleted run.
@@ -132,6 +142,8 @@ class Results(Subscriber):
             waiting.discard(future)
             if not waiting and self._waiting.get(run_id) is waiting:
                 del self._waiting[run_id]
+            if run_id not in self._waiting:
+                self._requested.discard(run_id)
 
     def check_open(self) -> None:
         """Raise `NoRuntime` if the runtime has been closed."""
@@ -198,6 +210,15 @@ class Results(Subscriber):
             for run_id, since in waits:
                 if run_id in self._waiting:
                     self._schedule_poll(run_id, since, now)
+        long_waits = {run_id for run_id, since in waits if now - since >= SIGNAL_AFTER_SECONDS}
+        await self._request_signals([run_id for run_id in awaited if run_id in long_waits])
+
+    async def _request_signals(self, run_ids: list[str]) -> None:
+        """Request a signal for each run that is still awaited, once per wait."""
+        new_ids = [run_id for run_id in run_ids if run_id in self._waiting and run_id not in self._requested]
+        if new_ids:
+            self._requested.update(new_ids)
+            await self._store.result_signals.request(new_ids, self._wake)
 
     async def _wake_changed(self, run_ids: list[str]) -> None:
         stamps = await self._store.runs.stamps(run_ids)

@@ -27,11 +27,13 @@ class Waits:
         self.stored = dict.fromkeys("abcd", RunState.RUNNING)
         self.failed_dependencies: set[str] = set()
         self.queries: list[list[str]] = []
+        self.requests: list[list[str]] = []
         self.is_available = True
         self.callers: list[asyncio.Task[bool]] = []
         store: Any = self
         store.runs = self
         store.dependencies = self
+        store.result_signals = self
         self.results = Results(store, self.runtime_clock)
 
     async def states(self, run_ids: Sequence[str]) -> dict[str, RunState]:
@@ -43,6 +45,11 @@ class Waits:
     async def find_failed(self, run_ids: Sequence[str]) -> set[str]:
         assert run_ids
         return self.failed_dependencies.intersection(run_ids)
+
+    async def request(self, run_ids: Sequence[str], _on_signal: object) -> None:
+        self.requests.append(list(run_ids))
+
+    def signal(self, run_id: str) -> None: ...
 
     async def start(self, run_id: str, timeout: float | None = None, **options: float) -> asyncio.Task[bool]:
         wait = asyncio.create_task(self.results.wait_until_finished(run_id, timeout, **options))
@@ -113,6 +120,20 @@ async def test_polls_back_off_but_a_new_wait_is_polled_early(waits: Waits) -> No
     assert waits.queries == [["a"], ["c"]]
     await waits.real_time.advance(MAX_POLL_INTERVAL - MIN_POLL_INTERVAL)
     assert sorted(waits.queries[-1]) == ["a", "b", "c"]
+
+
+async def test_only_a_long_wait_requests_a_signal_and_only_once(waits: Waits) -> None:
+    callers = [await waits.start(run_id) for run_id in "aab"]
+    await waits.real_time.advance(MIN_POLL_INTERVAL)
+    assert (waits.queries, waits.requests) == ([["a", "b"]], [])
+    await waits.poll()
+    await waits.poll()
+    assert waits.requests == [["a", "b"]]
+    callers[-1].cancel()
+    await waits.poll()
+    await waits.start("b")
+    await waits.poll()
+    assert waits.requests == [["a", "b"], ["b"]]
 
 
 async def test_run_is_polled_at_the_pace_of_its_latest_wait(waits: Waits) -> None:

@@ -213,6 +213,14 @@ class Database(ABC):
         """Notify other processes of `count` due runs, as `Store.notify` describes."""
         return
 
+    async def listen_for_results(self, on_signal: Callable[[str], None]) -> bool:
+        """Ensure that `on_signal` receives the run IDs of `signal_result`, or return `False`."""
+        return False
+
+    def signal_result(self, run_id: str) -> None:
+        """Tell other processes that a run has finished, without blocking or raising."""
+        return
+
     async def close_idle(self) -> None:
         """Close the connections that have not been needed recently."""
         return
