@@ -2,7 +2,7 @@
 
 A waiting process sends a *request* on the workers' channel. The worker that finishes the run
 then sends a *signal* on a separate channel, so that waiting processes receive nothing about
-the queues. A run that nobody waits for causes no notification.
+the queues. A run without a waiting caller causes no notification.
 
 Both are only hints. A worker misses a request if it was not listening at the time or runs an
 older release, and a run can finish in a client. Waits therefore keep polling at the same pace.
