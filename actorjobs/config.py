@@ -17,6 +17,7 @@ from pydantic import Field, PrivateAttr, SecretStr, ValidationError, field_valid
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
 from actorjobs._model.lease import DEFAULT_LEASE, MAX_LEASE, MIN_LEASE
+from actorjobs._support.decoding import read_settings_file
 from actorjobs._support.project import Project, find_project, get_sqlite_path
 from actorjobs._support.text import closest_match, did_you_mean
 from actorjobs._support.url_source import RenewableUrl, UrlSource
@@ -253,13 +254,8 @@ def _read_secret(variable: str, path: str) -> str:
     """
     if not path:
         raise InvalidOption(f"Expected {variable} to be a file path, got an empty string. Set a path, or unset it.")
-    try:
-        with Path(path).open(encoding="utf-8-sig") as file:
-            text = file.read(_MAX_FILE_LENGTH)
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "Not valid UTF-8"
-        raise InvalidOption(f"Cannot read the file that {variable} points to: {reason}.") from None
-    if len(text) == _MAX_FILE_LENGTH or len(text.strip().splitlines()) != 1:
+    text = read_settings_file(Path(path), f"the file that {variable} points to")
+    if len(text) >= _MAX_FILE_LENGTH or len(text.strip().splitlines()) != 1:
         raise InvalidOption(
             f"Expected {variable} to point to a file with one line of under {_MAX_FILE_LENGTH:,} characters."
         )
@@ -283,6 +279,13 @@ def _read_file_setting(setting: str, variable: str) -> str:
         if source.loaded is None:
             raise
         return source.loaded  # The file is being rewritten. Only new connections need to fail.
+
+
+def _locate_setting(name: str) -> str:
+    """Return the variable or the key in `pyproject.toml` that a setting's value came from."""
+    variable = f"{PREFIX}{name.upper()}"
+    project = None if variable in map(str.upper, os.environ) else find_project()
+    return variable if project is None else f"{name} in the [tool.actorjobs] table of {project.file}"
 
 
 def load_settings(**overrides: Any) -> Settings:
@@ -321,7 +324,7 @@ def load_settings(**overrides: Any) -> Settings:
     except ValidationError as error:
         first_error = error.errors(include_input=False, include_url=False)[0]
         name = str(first_error["loc"][0]) if first_error["loc"] else "settings"
-        source = name if name in values else f"ACTORJOBS_{name.upper()}"
+        source = name if name in values else _locate_setting(name)
         raise InvalidOption(f"Invalid value for {source}: {first_error['msg']}.") from None
     if "store_url" not in values and f"{PREFIX}STORE_URL" not in map(str.upper, os.environ):
         settings = _use_store_of_project(settings)

@@ -16,8 +16,9 @@ from typing import Annotated, Any
 
 import typer
 from dotenv.main import DotEnv
-from dotenv.parser import parse_stream
+from dotenv.parser import Binding, parse_stream
 
+from actorjobs._support.decoding import read_settings_file
 from actorjobs.errors import InvalidOption
 
 _STORE_VARIABLE = "_ACTORJOBS_STORE_OPTION"
@@ -73,16 +74,19 @@ def _with_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _read_env_file(path: Path) -> dict[str, str | None]:
-    try:
-        text = path.read_text(encoding="utf-8-sig")
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "Not valid UTF-8"
-        raise InvalidOption(f"Cannot read --env-file {path}: {reason}.") from None
+    text = read_settings_file(path, f"--env-file {path}")
     # python-dotenv would skip a malformed line, and the command would use the default store.
-    for binding in parse_stream(StringIO(text)):
-        if binding.error or "\0" in binding.original.string:
-            raise InvalidOption(f"Cannot parse --env-file {path} at line {binding.original.line}. Expected NAME=value.")
-    return dict(DotEnv(None, stream=StringIO(text), override=False).dict())
+    for binding in parse_stream(StringIO(text, newline=None)):
+        if _is_malformed(binding):
+            source = binding.original.string  # It includes the preceding blank lines.
+            line = binding.original.line + source.removesuffix(source.lstrip()).count("\n")
+            raise InvalidOption(f"Cannot parse --env-file {path} at line {line}. Expected NAME=value.")
+    return dict(DotEnv(None, stream=StringIO(text, newline=None), override=False).dict())
+
+
+def _is_malformed(binding: Binding) -> bool:
+    # python-dotenv reads PowerShell's `$env:NAME` as a name.
+    return binding.error or "\0" in binding.original.string or (binding.key or "").startswith("$")
 
 
 def _update_environment(values: dict[str, str | None]) -> None:

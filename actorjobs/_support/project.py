@@ -8,6 +8,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from actorjobs._support.decoding import read_settings_file
 from actorjobs.errors import InvalidOption
 
 _parse_toml = lru_cache(maxsize=4)(tomllib.loads)
@@ -58,12 +59,12 @@ def find_project() -> Project | None:
 
 
 def _read_table(file: Path) -> dict[str, Any] | None:
+    text = read_settings_file(file, str(file))
+    if "actorjobs" not in text and file.parent != Path():  # An unrelated file, such as a template's.
+        return None
     try:
-        content = file.read_bytes()
-        if b"actorjobs" not in content and file.parent != Path():  # An unrelated file, such as a template's.
-            return None
-        tools = _parse_toml(content.decode("utf-8-sig")).get("tool", {})
-    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
+        tools = _parse_toml(text).get("tool", {})
+    except tomllib.TOMLDecodeError as error:
         raise InvalidOption(f"Cannot read {file}: {error}") from None
     try:
         table = tools.get("actorjobs")

@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final
-from urllib.parse import parse_qs
+from urllib.parse import parse_qs, unquote_to_bytes
 
 from starlette.requests import Request
 
 from actorjobs._jobs.tenant import current_tenant
+from actorjobs._support.decoding import decode_text
 from actorjobs.errors import (
     ActorJobsError,
     DuplicateRun,
@@ -115,9 +116,11 @@ async def read_form(request: Request) -> Mapping[str, Sequence[str]]:
         The values of each field, by name.
 
     Raises:
+        InvalidOption: The form is not UTF-8.
         TooLarge: The form is too large or has too many fields.
     """
-    text = (await read_body(request)).decode(errors="replace")
+    text = decode_text(await read_body(request), "the form")
+    decode_text(unquote_to_bytes(text), "the form")  # `parse_qs` would replace the escapes of another encoding.
     try:
         return parse_qs(text, keep_blank_values=True, max_num_fields=MAX_FORM_FIELDS)
     except ValueError:

@@ -26,6 +26,7 @@ from actorjobs._model.run import HistoryEntry, Run
 from actorjobs._runtime.runtime import get_admin, get_definitions
 from actorjobs._store.records import QueueInfo
 from actorjobs._store.reports import AuditEntry, ErrorGroup, LimitUsage, RunCounts, ScheduleInfo
+from actorjobs._support.decoding import decode_text
 from actorjobs._support.validation import normalize_tenant
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunNotFound
 from actorjobs.web import _actions as actions
@@ -234,15 +235,15 @@ async def _parse_body(ctx: RequestContext, model: type[B]) -> B:
     if "payload" in model.model_fields:
         # A client that escapes non-ASCII characters sends up to three times the stored size.
         limit = max([limit, *(4 * get_definitions(ctx.runtime)[job].max_size for job in ctx.runtime.job_names)])
-    raw = await read_body(ctx.request, limit)
+    text = decode_text(await read_body(ctx.request, limit), "the request body")
     try:
-        body = model.model_validate_json(raw or b"{}")
+        body = model.model_validate_json(text or "{}")
     except ValidationError as error:
         detail = error.errors(include_input=False, include_url=False)[0]
         location = ".".join(map(str, detail["loc"])) or "request body"
         raise InvalidOption(f"Invalid {location}: {detail['msg']}") from None
     # Pydantic has rounded the fractions in the application's own data.
-    exact = {name: load_exact(raw)[name] for name in body.model_fields_set & {"payload", "value"}}
+    exact = {name: load_exact(text)[name] for name in body.model_fields_set & {"payload", "value"}}
     return body.model_copy(update=exact)
 
 

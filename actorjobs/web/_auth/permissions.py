@@ -5,6 +5,7 @@ from __future__ import annotations
 import hmac
 import inspect
 import logging
+import re
 import tomllib
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from urllib.parse import urlsplit
 
 from starlette.requests import Request
 
+from actorjobs._support.decoding import read_settings_file
 from actorjobs._support.validation import Tenant
 from actorjobs.errors import InvalidOption
 from actorjobs.web._auth.scope import DIMENSIONS, Scope, UserDenied
@@ -39,6 +41,7 @@ ROLES: Final[Mapping[Role, frozenset[Permission]]] = {
 SAME_SITE_COOKIE: Final = "actorjobs_same_site"
 """A `SameSite=Strict` cookie, which browsers omit from cross-site requests."""
 MIN_TOKEN_LENGTH: Final = 16
+_TOKEN_FILE_FORMAT: Final = 'Expected one TOML table per user, such as [ann] followed by token = "...".'
 _PROXY_HEADERS: Final = ("forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip")
 _LOOPBACK_HOSTS: Final = frozenset({"localhost", "127.0.0.1", "::1"})
 
@@ -187,14 +190,11 @@ class Tokens:
             InvalidOption: The file is unreadable or invalid, or two users share a token.
         """
         version = _file_version(path)
+        tables = _read_tables(path)
         try:
-            tables = tomllib.loads(path.read_text(encoding="utf-8"))
             users = {str(table["token"]): _parse_user(name, table) for name, table in tables.items()}
-        except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError, TypeError, KeyError, AttributeError) as error:
-            raise InvalidOption(
-                f"Cannot read tokens from {path} ({type(error).__name__}). "
-                'Expected one TOML table per user, such as [ann] followed by token = "...".'
-            ) from None
+        except (TypeError, KeyError, AttributeError):
+            raise InvalidOption(f"Cannot read tokens from {path}. {_TOKEN_FILE_FORMAT}") from None
         if len(users) < len(tables):
             raise InvalidOption(f"Two users in {path} have the same token. Give each user a different token.")
         tokens = cls(users)
@@ -298,6 +298,16 @@ def is_same_origin(request: Request) -> bool:
     origin = request.headers.get("origin")
     host = request.headers.get("host")
     return origin is None or origin.partition("://")[2] == host or SAME_SITE_COOKIE in request.cookies
+
+
+def _read_tables(path: Path) -> dict[str, Any]:
+    try:
+        return tomllib.loads(read_settings_file(path, f"the token file {path}"))
+    except tomllib.TOMLDecodeError as error:
+        # The message may quote a token, but before Python 3.14, the error has no attribute for the line.
+        position = re.search(r"\(at (line \d+), column \d+\)$", str(error))
+        where = "the end of the file" if position is None else position[1]
+        raise InvalidOption(f"Cannot read tokens from {path}: invalid TOML at {where}. {_TOKEN_FILE_FORMAT}") from None
 
 
 def _parse_user(name: str, table: Mapping[str, Any]) -> User:
