@@ -29,6 +29,7 @@ from actorjobs._model import tracestate
 from actorjobs._model.payload_fingerprint import BodyFormat, digest_body
 from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, ReceivedEnvelope, Run, is_run_id, new_traceparent
 from actorjobs._model.unset_fields import UnsetFields
+from actorjobs._support.decoding import decode_text
 from actorjobs._tasks import Canceled, guard_cancellation
 from actorjobs.errors import (
     ActorJobsError,
@@ -224,7 +225,8 @@ class JobRecorder:
             fields["tracestate"] = tracestate.with_member(fields.get("tracestate"), tracestate.Member(relation))
         current_version = None if definition is None else definition.version
         is_raw = producer_options is None and message_fields.get("version") in (None, current_version)
-        sent = codec.parse(message.body or b"{}", limit=codec.MAX_SIZE if definition is None else definition.max_size)
+        body = decode_text(message.body, "the message body", PayloadInvalid)
+        sent = codec.parse(body or "{}", limit=codec.MAX_SIZE if definition is None else definition.max_size)
         fields["body_digest"] = _digest(sent, producer_options)
         if isinstance(fields.get("unset_fields"), str):  # The payload may still lose an argument below.
             fields["unset_fields"] = UnsetFields.bind(fields["unset_fields"], codec.encode(sent))

@@ -23,7 +23,8 @@ INVALID_MESSAGES: list[tuple[str | None, bytes, str]] = [
     ("actorjobs.notification", BODY, "reserved"),
     (ECHO, SECRET.encode(), "JSON"),
     (ECHO, BODY[:-1], "JSON"),
-    (ECHO, b"\xff" + BODY, "Invalid JSON"),
+    (ECHO, b"\xff" + BODY, "not valid UTF-8"),
+    (ECHO, BODY.decode().encode("utf-16"), "not valid UTF-8"),
     (ECHO, b'{"text": "%s"}' % (SECRET.encode() * 30_000), "at most"),
 ]
 INVALID_HEADERS: dict[str, list[object]] = {
