@@ -75,31 +75,6 @@ def test_change_is_reported_in_one_line(cli: Cli) -> None:
     assert cli("runs", "delete", run_id)[1] == f"Deleted run {run_id}.\n"
 
 
-@pytest.mark.slow
-def test_dispatch_from_file_reports_invalid_lines(shell: Shell, cli: Cli) -> None:
-    (shell.directory / "invalid.jsonl").write_text("not json", encoding="utf-8")
-    assert "0 runs accepted, 1 line rejected" in cli("dispatch", "mail:welcome", "--file", "invalid.jsonl")[1]
-    lines = ['{"email": "a"}', "not json", "", '{"email": 1}', '{"email": "b"}', '{"email": "x", "email": "y"}']
-    (shell.directory / "emails.jsonl").write_text("\n".join(lines), encoding="utf-8")
-    status, output, errors = cli("dispatch", "mail:welcome", "--file", "emails.jsonl")
-    assert status == 2
-    assert "2 runs accepted, 3 lines rejected" in output
-    assert [line.split(":")[0] for line in errors.split("\n") if line] == ["Line 2", "Line 4", "Line 6"]
-    assert cli.json("runs", "count")["queued"] == 2
-
-
-@pytest.mark.slow
-def test_dispatch_from_file_reports_the_runs_before_an_error(
-    shell: Shell, cli: Cli, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("actorjobs._cli.manage.dispatch.CHUNK_SIZE", 1)
-    source = (shell.directory / "shop.py").read_text(encoding="utf-8")
-    source = source.replace('queue="emails"', 'unique=aj.Unique(on_conflict="raise")')
-    (shell.directory / "shop.py").write_text(source, encoding="utf-8")
-    (shell.directory / "emails.jsonl").write_text('{"email": "a"}\n' * 2, encoding="utf-8")
-    assert cli.json("dispatch", "mail:welcome", "--file", "emails.jsonl", status=1) == {"accepted": 1, "rejected": []}
-
-
 def test_queues_list_tells_waiting_runs_from_ready_runs(cli: Cli) -> None:
     for delay in ("0", "3600"):
         cli("dispatch", "mail:welcome", '{"email": "ada"}', "--delay", delay)

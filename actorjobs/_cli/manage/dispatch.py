@@ -5,30 +5,38 @@ from __future__ import annotations
 import sys
 from collections.abc import Generator, Sequence
 from contextlib import closing, contextmanager
+from dataclasses import asdict, dataclass
 from functools import partial
-from itertools import islice
 from pathlib import Path
-from typing import Annotated, Any, BinaryIO
+from typing import Annotated, Any
 
 import typer
 
 from actorjobs._admin.context import RunSync
 from actorjobs._admin.operators.dispatch import with_request_digest
 from actorjobs._admin.operators.entries import parse_exact, read_payload
+from actorjobs._admin.operators.shapes import ANY, Shape, build_schema
 from actorjobs._cli.app_loader import get_service_name, load_app
 from actorjobs._cli.connection import AppOption, JsonOption, system_user
+from actorjobs._cli.manage.payload_file import Line, PayloadFile, open_payload_file
 from actorjobs._cli.output import print_error, print_json, print_line, print_result, progress_bar
 from actorjobs._cli.stdout import OutputFailed
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._model.principal import acting_as
 from actorjobs._model.run import Envelope, Run, RunState
-from actorjobs._runtime.runtime import Runtime, get_admin, get_definitions
+from actorjobs._runtime.runtime import Runtime, get_admin, get_definitions, get_registry
 from actorjobs._support.clock import seconds
 from actorjobs._support.text import plural
-from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid, ResultInvalid, ResultTimeout, RunFailed
+from actorjobs.errors import (
+    ActorJobsError,
+    InvalidOption,
+    PayloadInvalid,
+    ResultInvalid,
+    ResultTimeout,
+    RunFailed,
+    StoreUnavailable,
+)
 from actorjobs.telemetry.setup import configure
-
-CHUNK_SIZE = 500
 
 
 def dispatch(
@@ -37,6 +45,9 @@ def dispatch(
     file: Annotated[
         Path | None, typer.Option(help="A JSON Lines file with one payload per line, or - for standard input.")
     ] = None,
+    skip_invalid: Annotated[
+        bool, typer.Option("--skip-invalid", help="With --file, dispatch the valid lines even if others are invalid.")
+    ] = False,
     queue: Annotated[str | None, typer.Option(help="Override the job's queue.")] = None,
     delay: Annotated[float | None, typer.Option(help="Delay the run by this many seconds.")] = None,
     priority: Annotated[int | None, typer.Option(min=0, max=9, help="From 0 to 9. Higher values start first.")] = None,
@@ -59,6 +70,8 @@ def dispatch(
         raise InvalidOption("--key applies to a single run and cannot be used with --file.")
     if file is not None and wait:
         raise InvalidOption("--wait applies to a single run and cannot be used with --file.")
+    if file is None and skip_invalid:
+        raise InvalidOption("--skip-invalid applies to the lines of a file. Add --file.")
     if timeout is not None:
         if not wait:
             raise InvalidOption("--timeout limits how long the command waits for the run. Add --wait.")
@@ -73,7 +86,7 @@ def dispatch(
         elif file is None:
             _dispatch_one(runtime, name, value, overrides, as_json)
         else:
-            _dispatch_file(runtime, name, file, overrides, as_json)
+            _dispatch_file(runtime, name, file, overrides, skip_invalid, as_json)
 
 
 @contextmanager
@@ -89,7 +102,7 @@ def _build_envelope(runtime: Runtime, name: str, entered: Any, options: dict[str
 
 
 async def _dispatch(runtime: Runtime, envelopes: Sequence[Envelope]) -> Sequence[RunHandle[Any]]:
-    return await get_admin(runtime).dispatcher.dispatch(runtime, envelopes) if envelopes else ()
+    return await get_admin(runtime).dispatcher.dispatch(runtime, envelopes)
 
 
 def _dispatch_one(runtime: Runtime, name: str, payload: Any, options: dict[str, Any], as_json: bool) -> None:
@@ -150,49 +163,93 @@ def _fall_back_to_stderr(result: str) -> Generator[None]:
         raise
 
 
-def _dispatch_file(runtime: Runtime, name: str, file: Path, options: dict[str, Any], as_json: bool) -> None:
-    """Dispatch a run per valid line, and exit with status 2 if any line is rejected."""
-    accepted = 0
-    rejected: list[tuple[int, str]] = []
-    with _open_input(file) as lines, _open_client(runtime) as run_sync, progress_bar(hidden=as_json) as bar:
-        task = bar.add_task(name, total=None)
-        numbered = ((number, line.strip()) for number, line in enumerate(lines, start=1) if line.strip())
-        while chunk := list(islice(numbered, CHUNK_SIZE)):
-            envelopes: list[Envelope] = []
-            for number, line in chunk:
-                try:
-                    envelopes.append(_build_envelope(runtime, name, parse_exact(line), options))
-                except PayloadInvalid as error:
-                    rejected.append((number, str(error)))
+@dataclass(slots=True)
+class _Progress:
+    """The part of a file that has been dispatched."""
+
+    accepted: int = 0
+    next_line: int | None = 1
+    """The line from which nothing has been dispatched, or `None` after the last chunk."""
+    uncertain: tuple[int, int] | None = None
+    """The first and last line of a chunk whose outcome is unknown."""
+
+
+def _dispatch_file(
+    runtime: Runtime, name: str, path: Path, options: dict[str, Any], skip_invalid: bool, as_json: bool
+) -> None:
+    """Validate a whole file, and then dispatch a run per line."""
+
+    def build(text: str) -> Envelope:
+        return _build_envelope(runtime, name, parse_exact(text), options)
+
+    def validate(text: str) -> None:
+        envelope = build(text)
+        try:
+            get_registry(runtime).complete(envelope)
+        except InvalidOption as error:  # A limit's key or cost cannot be computed from this payload.
+            raise PayloadInvalid(str(error)) from None
+
+    progress = _Progress()
+    with _open_client(runtime) as run_sync:
+        shape = Shape.from_schema(build_schema(get_definitions(runtime)[name].payload.codec))
+        lists = not shape.types.isdisjoint({"array", ANY})
+        with open_payload_file(path, validate, lists=lists, skip_invalid=skip_invalid) as file:
+            if file.rejected_count and not skip_invalid:
+                advice = "Nothing was dispatched. Fix the invalid lines, or pass --skip-invalid."
+                _print_summary(file, progress, advice, as_json)
+                raise typer.Exit(2)
             try:
-                run_sync(partial(_dispatch, runtime, envelopes))
-            except BaseException:
-                if accepted:  # The earlier chunks are committed, so the user must not dispatch them again.
-                    _print_summary(accepted, rejected, as_json)
+                with progress_bar(hidden=as_json) as bar:
+                    task = bar.add_task(name, total=file.valid_count)
+                    for chunk in file.read_chunks():
+                        send = partial(_dispatch, runtime, [build(line.text) for line in chunk])
+                        with _track_chunk(progress, chunk):
+                            run_sync(send)
+                        bar.update(task, completed=progress.accepted)
+            except BaseException:  # The earlier chunks are committed, so the user must not dispatch them again.
+                _print_summary(file, progress, _describe_remainder(progress), as_json)
                 raise
-            accepted += len(envelopes)
-            bar.update(task, completed=accepted)
-    _print_summary(accepted, rejected, as_json)
-    if rejected:
-        raise typer.Exit(2)
+            progress.next_line = None
+            _print_summary(file, progress, "", as_json)
 
 
-def _open_input(file: Path) -> BinaryIO:
-    if str(file) == "-":
-        return sys.stdin.buffer
+@contextmanager
+def _track_chunk(progress: _Progress, chunk: Sequence[Line]) -> Generator[None]:
+    """Record the outcome of the block's dispatch, which stays unknown after an interrupt or a foreign error."""
+    first = chunk[0].number
+    last = chunk[-1].number
+    progress.uncertain = (first, last)
+    progress.next_line = last + 1
     try:
-        return file.open("rb")
-    except OSError as error:
-        raise InvalidOption(f"Cannot read {file}: {error.strerror}.") from None
+        yield
+    except ActorJobsError as error:
+        if not (isinstance(error, StoreUnavailable) and error.may_have_committed):
+            progress.next_line = first
+            progress.uncertain = None
+        raise
+    progress.accepted += len(chunk)
+    progress.uncertain = None
 
 
-def _print_summary(accepted: int, rejected: list[tuple[int, str]], as_json: bool) -> None:
-    result = f"{plural(accepted, 'run')} accepted, {plural(len(rejected), 'line')} rejected."
+def _describe_remainder(progress: _Progress) -> str:
+    remainder = f"Nothing was dispatched from line {progress.next_line} onward."
+    if progress.uncertain is None:
+        return remainder
+    first, last = progress.uncertain
+    lines = f"Line {first}" if first == last else f"Lines {first} to {last}"
+    return f"{lines} may have been dispatched, so check `actorjobs runs list`. {remainder}"
+
+
+def _print_summary(file: PayloadFile, progress: _Progress, advice: str, as_json: bool) -> None:
+    counts = f"{plural(progress.accepted, 'run')} accepted, {plural(file.rejected_count, 'line')} rejected."
+    result = f"{counts} {advice}".rstrip()
     with _fall_back_to_stderr(result):
         if as_json:
-            lines = [{"line": number, "reason": reason} for number, reason in rejected]
-            print_json({"accepted": accepted, "rejected": lines})
+            rejected = [rejection._asdict() for rejection in file.rejected]
+            print_json(asdict(progress) | {"rejected": rejected, "rejected_count": file.rejected_count})
             return
         print_line(result)
-    for number, reason in rejected:
+    for number, reason in file.rejected:
         print_error(f"Line {number}: {reason}")
+    if file.rejected_count > len(file.rejected):
+        print_error(f"Only the first {len(file.rejected)} invalid lines are listed.")
