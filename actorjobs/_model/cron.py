@@ -19,6 +19,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
+from actorjobs._support.validation import normalize_name
 from actorjobs.errors import InvalidOption, describe
 
 _MACROS: Final = {
@@ -44,6 +45,8 @@ _ALLOWED: Final = "numbers, names, lists, steps such as */5, or ascending ranges
 _MAX_LENGTH: Final = 255
 _ZONE: Final = re.compile(r"[A-Z][A-Za-z0-9_+-]*(/[A-Za-z0-9_+-]+)*")
 """The form of an IANA zone name. It excludes host-specific files such as `localtime`."""
+_RANGE_TO_SUNDAY: Final = re.compile(r"\b(MON|TUE|WED|THU|FRI|SAT|[1-7])-SUN\b")
+"""A range such as `SAT-SUN`, which cronsim would reject because it reads `SUN` as 0."""
 _SECOND: Final = timedelta(seconds=1)
 _DAY: Final = timedelta(days=1)
 _LONG_AGO: Final = datetime(2000, 1, 1, tzinfo=UTC)
@@ -60,9 +63,9 @@ class Cron:
                 fires, or has a step larger than its field.
         """
         self.expression = expression
-        self.tz = tz
         self._fields = _normalize(expression)
         self._zone = load_zone(tz)
+        self.tz = self._zone.key
         self._is_interval = any(field.startswith("*") for field in self._fields.split()[:2])
         self.next_after(_LONG_AGO)
 
@@ -168,8 +171,9 @@ def _normalize(expression: object) -> str:
                 f"Expected the step of the {name.replace(' ', '-')} field to be at most {max_step}, "
                 f"got {max(steps)} in cron expression {expression!r}. For longer intervals, use every=."
             )
+    fields[-1] = _RANGE_TO_SUNDAY.sub(r"\1-7", fields[-1])
     try:
-        CronSim(text, _LONG_AGO)
+        CronSim(" ".join(fields), _LONG_AGO)
     except CronSimError as error:
         problem = str(error).lower()
         values = _RANGES.get(problem.removeprefix("bad "))
@@ -178,8 +182,8 @@ def _normalize(expression: object) -> str:
     return " ".join(fields)
 
 
-def load_zone(name: object) -> ZoneInfo:
-    """Load a time zone by its IANA name.
+def load_zone(zone: object) -> ZoneInfo:
+    """Load a time zone by its IANA name, or by the name of a `ZoneInfo` or `datetime.UTC`.
 
     Returns:
         The time zone.
@@ -187,6 +191,9 @@ def load_zone(name: object) -> ZoneInfo:
     Raises:
         InvalidOption: The zone is not available on this host.
     """
+    name = str(zone) if isinstance(zone, ZoneInfo) or zone is UTC else normalize_name(zone)
+    if isinstance(name, str) and name.upper() == "UTC":
+        name = "UTC"
     try:
         if isinstance(name, str) and _ZONE.fullmatch(name):
             return ZoneInfo(name)

@@ -9,8 +9,9 @@ from enum import StrEnum
 from functools import lru_cache
 from itertools import chain, count
 from typing import Final, Literal, TypeAlias
+from zoneinfo import ZoneInfo
 
-from actorjobs._model.cron import Cron
+from actorjobs._model.cron import Cron, load_zone
 from actorjobs._support.clock import Duration, check_datetime, seconds
 from actorjobs._support.validation import check_choice, normalize_name, set_fields
 from actorjobs.errors import InvalidOption
@@ -88,7 +89,7 @@ class Timing:
         self,
         *,
         cron: str | None = None,
-        tz: str = "UTC",
+        tz: str | ZoneInfo = "UTC",
         every: Duration | None = None,
         misfire: Misfire = "one",
         overlap: Overlap = "allow",
@@ -103,12 +104,13 @@ class Timing:
         """
         if (cron is None) is (every is None):
             raise InvalidOption("Expected exactly one of cron= and every=, such as cron='0 7 * * *'.")
-        if cron is None and tz != "UTC":
+        zone_name = load_zone(tz).key
+        if cron is None and zone_name != "UTC":
             raise InvalidOption("tz= requires cron=. An every= interval measures elapsed time and has no time zone.")
         set_fields(
             self,
             cron=normalize_name(cron),
-            tz=normalize_name(tz),
+            tz=zone_name,
             every=None if every is None else seconds(every, "every", low=1),
             misfire=check_choice(misfire, "misfire", Misfire),
             overlap=check_choice(overlap, "overlap", Overlap),
@@ -119,7 +121,7 @@ class Timing:
         if self.start_at is not None and self.has_ended(self.start_at):
             raise InvalidOption(f"Expected end_at to be later than start_at ({start_at}), got {end_at}.")
         if cron is not None:
-            _cron(cron, tz)
+            _cron(cron, zone_name)
 
     def has_ended(self, moment: datetime) -> bool:
         """Return whether `moment` is at or after `end_at`."""
