@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 import orjson
 
+from actorjobs._support.text import escape_unprintable
+
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.progress import Progress
@@ -107,7 +109,7 @@ def cell(value: Any) -> Text:
     from rich.text import Text
 
     text = "" if value is None else format_value(value)
-    escaped = "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
+    escaped = escape_unprintable(text)
     return Text(escaped, style=STYLES.get(escaped, ""))
 
 

@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
 from difflib import get_close_matches
+
+# `str.isprintable()` also rejects ordinary text, such as ideographic spaces and Persian non-joiners.
+_CONTROLS = r"\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff"
+_CONTROL = re.compile(f"[{_CONTROLS}]")
+_UNPRINTABLE = re.compile(rf"[{_CONTROLS}\u202a-\u202e\u2066-\u2069]")
+"""The control characters, and the bidirectional controls that would reorder the rest of a line."""
 
 
 def plural(number: int, noun: str, format_number: Callable[[int], str] = str) -> str:
@@ -21,16 +28,21 @@ def one_line(text: str) -> str:
     return " ".join(text.split())
 
 
+def has_control_characters(text: str) -> bool:
+    """Return `True` if the text has a control character, a line separator, or a lone surrogate."""
+    return not text.isprintable() and _CONTROL.search(text) is not None
+
+
 def blank_unprintable(text: str) -> str:
     """Replace each control character and line break with a space."""
-    return "".join(char if char.isprintable() else " " for char in text)
+    return _UNPRINTABLE.sub(" ", text)
 
 
 def escape_unprintable(text: str) -> str:
     """Replace each control character and line break with its escape sequence."""
     if text.isprintable():
         return text
-    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
+    return _UNPRINTABLE.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
 def format_attempt_prefix(run_id: object, job: object, attempt: object) -> str:

@@ -11,6 +11,7 @@ import orjson
 
 from actorjobs._codec.redaction import spellings
 from actorjobs._jobs.limits.partition_key import digest_value
+from actorjobs._support.text import has_control_characters
 from actorjobs.errors import InvalidOption
 
 MIN_DISTINCT_LENGTH: Final = 8
@@ -38,7 +39,7 @@ class _Condition:
         self.value = value
         is_field = root == "payload" and bool(self.path) and all(self.path)
         has_valid_name = is_field or self.name == "text"
-        if not has_valid_name or not value or not value.isprintable():
+        if not has_valid_name or not value or has_control_characters(value):
             raise InvalidOption(
                 "Identify the data subject as payload.FIELD=VALUE or text=VALUE, such as payload.email=a@example.com."
             )
