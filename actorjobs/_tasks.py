@@ -101,7 +101,8 @@ def how_to_open() -> str:
     """Return advice on opening a runtime that suits the calling code."""
     in_asgi = (
         "In FastAPI or Starlette, pass `lifespan=lifespan(runtime)` to the application "
-        "(see actorjobs.integrations.fastapi or actorjobs.integrations.starlette)."
+        "(see actorjobs.integrations.fastapi or actorjobs.integrations.starlette). "
+        "It must be the outermost application, because the lifespan of a mounted application never runs."
     )
     if find_running_loop() is None:
         return (

@@ -76,7 +76,9 @@ def lifespan(runtime: Runtime | Producer, app_lifespan: Lifespan[A] | None = Non
         embed: Whether to also run a worker in the web process. This requires a runtime.
 
     Returns:
-        A function to pass as the application's `lifespan`.
+        A function to pass as the outermost application's `lifespan`. A mounted
+        application's lifespan never runs, and FastAPI can skip the `on_event` handlers
+        of an `APIRouter` that has a lifespan.
     """
 
     @asynccontextmanager
