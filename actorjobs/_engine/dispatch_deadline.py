@@ -11,8 +11,7 @@ cannot receive the store's response, so its pause counts as a single tick, howev
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import Context
 from dataclasses import dataclass
 
@@ -49,8 +48,7 @@ class DispatchDeadline:
         self._progressed_at = 0.0
         self._is_ticking = False
 
-    @contextmanager
-    def enforce(self) -> Generator[PendingDispatch]:
+    def enforce(self) -> AbstractContextManager[PendingDispatch]:
         """Cancel the block at the deadline, just as its caller could.
 
         The block must keep the yielded object up to date, and must not send the dispatch
@@ -61,20 +59,15 @@ class DispatchDeadline:
         """
         task = asyncio.current_task()
         assert task is not None
-        cancellation = Cancellation(task)
+        return _Enforcement(self, Cancellation(task), PendingDispatch())
+
+    def watch(self, cancellation: Cancellation) -> None:
         self._waiting[cancellation] = self._now
         if not self._is_ticking:
             self._schedule_tick()
-        pending = PendingDispatch()
-        try:
-            yield pending
-        except asyncio.CancelledError:
-            if cancellation.withdraw():
-                raise self._build_error(pending) from None
-            raise
-        finally:
-            cancellation.withdraw()  # The block may have failed while it was handling the cancellation.
-            del self._waiting[cancellation]
+
+    def unwatch(self, cancellation: Cancellation) -> None:
+        del self._waiting[cancellation]
 
     def _schedule_tick(self) -> None:
         self._is_ticking = True
@@ -95,10 +88,30 @@ class DispatchDeadline:
         if self._waiting:
             self._schedule_tick()
 
-    def _build_error(self, pending: PendingDispatch) -> StoreUnavailable:
+    def build_error(self, pending: PendingDispatch) -> StoreUnavailable:
         message = f"The store at {self._redacted_url} has accepted no dispatch for {self._seconds:g} s. {STALL_CAUSE}"
         if self._progress.last_error is not None:
             message += f" Last error: {self._progress.last_error}"
         error = StoreUnavailable(message)
         error.may_have_committed = pending.may_have_committed
         return error
+
+
+@dataclass(slots=True)
+class _Enforcement:
+    """The context manager of `enforce`. It is a class because a generator makes a dispatch measurably slower."""
+
+    deadline: DispatchDeadline
+    cancellation: Cancellation
+    pending: PendingDispatch
+
+    def __enter__(self) -> PendingDispatch:
+        self.deadline.watch(self.cancellation)
+        return self.pending
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        self.deadline.unwatch(self.cancellation)
+        # Withdraw it in every case, because the block may have failed while it was handling the cancellation.
+        has_expired = self.cancellation.withdraw()
+        if has_expired and isinstance(error, asyncio.CancelledError):
+            raise self.deadline.build_error(self.pending) from None
