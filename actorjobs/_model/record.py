@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(field,))
 def record(cls: type[T]) -> type[T]:
-    """Declare a keyword-only dataclass that is frozen only for type checkers.
+    """Return the class as a keyword-only dataclass that is frozen only for type checkers.
 
     With `frozen=True`, the constructor calls `object.__setattr__` for every field, which
     makes it several times slower.
