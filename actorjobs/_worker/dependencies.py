@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 
 from actorjobs._engine.events import TERMINAL_EVENTS, Dispatched, Subscriber
@@ -41,6 +42,8 @@ class DependencyResolver(Subscriber):
         self._batch_ids: set[str] = set()
         """The batches in which a run has finished."""
         self._has_pending = asyncio.Event()
+        self._has_finished_link = asyncio.Event()
+        """Set if a pending run has a next link, so that a check is unlikely to be wasted."""
         self._is_checking = False
         self._background = Background(name="actorjobs-resolver", work=self._work)
         self.sweep_task = MaintenanceTask(
@@ -62,6 +65,8 @@ class DependencyResolver(Subscriber):
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
         if state in TERMINAL:
             self._record_finished(settlement.claim.run_id, settlement.claim.batch)
+            if settlement.claim.is_intermediate:
+                self._has_finished_link.set()
         elif settlement.suspension is not None and len(settlement.suspension.awaits) >= MANY_WAITS:
             self._notifier.wake(settlement.claim.queue)  # The store may have set an earlier due time.
 
@@ -85,13 +90,20 @@ class DependencyResolver(Subscriber):
         while True:
             await self._background.idle(self._has_pending.wait)
             self._has_pending.clear()
+            self._has_finished_link.clear()
             started_at = self._pacing.stopwatch()
             has_unblocked = await self._check()
             elapsed = self._pacing.stopwatch() - started_at
             idle_delay = max(self._pacing.unblock_delay_seconds, min(IDLE_DELAY_FACTOR * elapsed, MAX_IDLE_DELAY))
-            delay = elapsed if has_unblocked else idle_delay
-            if delay > 0:
-                await self._background.idle(partial(asyncio.sleep, delay))
+            if elapsed > 0:
+                await self._background.idle(partial(asyncio.sleep, elapsed))
+            if not has_unblocked and idle_delay > elapsed:
+                await self._background.idle(partial(self._wait_for_link, idle_delay - elapsed))
+
+    async def _wait_for_link(self, seconds: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._has_finished_link.wait()
 
     async def _check(self) -> bool:
         """Check the pending runs and batches, and return whether anything changed."""
