@@ -91,6 +91,11 @@ class _UpstreamEdge(_Edge):
 
 
 @dataclass(frozen=True)
+class _DirectDependent(_Dependent, _UpstreamEdge):
+    """A dependency of a blocked run or a batch, with the state of what it depends on."""
+
+
+@dataclass(frozen=True)
 class _Dependency(TypedRow):
     depends_on_id: str
     dependent_id: str
@@ -135,9 +140,15 @@ def _select_upstream(state: RunState | None = None) -> Select[Any]:
         return and_(~among(run_id), of_run == state.value)
 
     found = _walk(dependencies.c.dependent_id, dependencies.c.depends_on_id, is_followed)
-    run_state = select(runs.c.state).where(runs.c.id == found.c.depends_on_id).scalar_subquery()
-    batch_state = select(batches.c.state).where(batches.c.id == found.c.depends_on_id).scalar_subquery()
-    return _UpstreamEdge.select(found, run_state=run_state, batch_state=batch_state)
+    return _UpstreamEdge.select(found, **_select_states(found.c.depends_on_id))
+
+
+def _select_states(depends_on_id: ColumnElement[str]) -> dict[str, ColumnElement[Any]]:
+    """Select the state of the run or the batch with an ID."""
+    return {
+        "run_state": select(upstream_runs.c.state).where(upstream_runs.c.id == depends_on_id).scalar_subquery(),
+        "batch_state": select(batches.c.state).where(batches.c.id == depends_on_id).scalar_subquery(),
+    }
 
 
 def _select_earlier_links() -> Any:
@@ -157,6 +168,17 @@ def _select_earlier_links() -> Any:
 
 
 _DEPENDENTS = select_dependents(_Dependent, and_(*IS_BLOCKED))
+_DIRECT_DEPENDENTS = (
+    _DirectDependent.select(
+        runs,
+        depth=literal_column("1", Integer),
+        **_select_states(dependencies.c.depends_on_id),
+        depends_on_id=dependencies.c.depends_on_id,
+        dependent_id=dependencies.c.dependent_id,
+    )
+    .outerjoin_from(dependencies, runs, runs.c.id == dependencies.c.dependent_id)
+    .where(among(dependencies.c.depends_on_id), or_(runs.c.id.is_(None), and_(*IS_BLOCKED)))
+)
 _UPSTREAM = _select_upstream()
 _WAITING_UPSTREAM = _select_upstream(RunState.SCHEDULED)
 _EARLIER_LINKS = _select_earlier_links()
@@ -350,7 +372,16 @@ def find_failed_dependencies(connection: Connection, run_ids: Collection[str]) -
 
 def find_dependent_batches(connection: Connection, ids: Collection[str]) -> set[str]:
     """Return the batches that depend on these IDs, directly or through blocked runs."""
-    _, batch_ids = find_affected(connection, ids)
+    return _list_batches(_traverse(connection, _Dependent, _DEPENDENTS, ids, lambda dependent: dependent.id))
+
+
+def _list_batches(dependents: Iterable[_Dependent]) -> set[str]:
+    batch_ids: set[str] = set()
+    for dependent in dependents:
+        if dependent.id is None:  # The dependent is a batch that has adopted the run.
+            batch_ids.add(dependent.dependent_id)
+        if dependent.batch is not None:
+            batch_ids.add(parse_batch_id(dependent.batch))
     return batch_ids
 
 
@@ -408,18 +439,15 @@ def find_root_causes(connection: Connection, run_ids: Collection[str]) -> RootCa
 
 
 def find_affected(connection: Connection, ids: Collection[str]) -> tuple[set[str], set[str]]:
-    """Return the runs that these IDs block directly, and all batches that depend on the IDs."""
-    sources = set(ids)
-    blocked_ids: set[str] = set()
-    batch_ids: set[str] = set()
-    for dependent in _traverse(connection, _Dependent, _DEPENDENTS, sources, lambda dependent: dependent.id):
-        if dependent.id is None:  # The dependent is a batch that has adopted the run.
-            batch_ids.add(dependent.dependent_id)
-        elif dependent.depends_on_id in sources:
-            blocked_ids.add(dependent.id)
-        if dependent.batch is not None:
-            batch_ids.add(parse_batch_id(dependent.batch))
-    return blocked_ids, batch_ids
+    """Return the runs that these IDs block directly, and the batches that may be able to advance.
+
+    Only a failure affects the batches further downstream, whose runs stay blocked. Any other
+    outcome gets there one run at a time, so following it would make a chain's cost quadratic.
+    """
+    dependents = _fetch_edges(connection, _DirectDependent, _DIRECT_DEPENDENTS, ids)
+    blocked_ids = {dependent.id for dependent in dependents if dependent.id is not None}
+    stuck_ids = {dependent.id for dependent in dependents if dependent.id is not None and dependent.has_failed}
+    return blocked_ids, _list_batches(dependents) | find_dependent_batches(connection, stuck_ids)
 
 
 class Upstream:

@@ -132,12 +132,14 @@ def has_previous_link(connection: Connection, run_id: str) -> bool:
 def find_other_links(connection: Connection, run_id: str) -> OtherLinks:
     """Follow a run's chain in both directions."""
     path = [run_id]
+    seen = {run_id}
     earlier: list[str] = []
     shared: list[str] = []
     for dependent_id in path:
         for link in _fetch_previous(connection, [dependent_id]):
-            if link.has_succeeded or link.id in path:  # Corrupt rows can form a cycle.
+            if link.has_succeeded or link.id in seen:  # Corrupt rows can form a cycle.
                 continue
+            seen.add(link.id)
             if not link.is_cancelable:  # The links before a canceled or expired link may still be performed.
                 path.append(link.id)
             elif link.is_needed_by_others:
