@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from hashlib import sha256
 from typing import Any
 from weakref import ref
 
@@ -27,7 +28,7 @@ from actorjobs.errors import InvalidOption, ResultInvalid
 class ValidationCache:
     """A cache of validated envelopes, so that dispatching does not validate them again.
 
-    Each entry is a weak reference plus a snapshot of the content, because an envelope
+    Each entry is a weak reference plus a digest of the content, because an envelope
     is frozen but its dictionaries are mutable.
     """
 
@@ -37,7 +38,7 @@ class ValidationCache:
     def add(self, envelope: Envelope) -> Envelope:
         """Remember a valid envelope, and return it."""
         key = id(envelope)
-        self._contents[key] = (ref(envelope, lambda _: self._contents.pop(key, None)), _snapshot(envelope))
+        self._contents[key] = (ref(envelope, lambda _: self._contents.pop(key, None)), _digest(envelope))
         return envelope
 
     def __contains__(self, envelope: Envelope) -> bool:
@@ -46,14 +47,15 @@ class ValidationCache:
         if entry is None or entry[0]() is not envelope:
             return False
         try:
-            return entry[1] == _snapshot(envelope)
+            return entry[1] == _digest(envelope)
         except TypeError:  # The envelope was mutated to hold a non-JSON value.
             return False
 
 
-def _snapshot(envelope: Envelope) -> bytes:
-    """Serialize the mutable fields of an envelope."""
-    return orjson.dumps((envelope.payload, envelope.constructor_args, envelope.meta, envelope.retry, envelope.unique))
+def _digest(envelope: Envelope) -> bytes:
+    """Hash the mutable fields of an envelope. Their JSON would hold on to a buffer of at least 4 kB."""
+    fields = (envelope.payload, envelope.constructor_args, envelope.meta, envelope.retry, envelope.unique)
+    return sha256(orjson.dumps(fields)).digest()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
