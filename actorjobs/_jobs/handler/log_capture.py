@@ -8,7 +8,7 @@ from functools import cache
 
 from actorjobs._compat.logging import intercept_records
 from actorjobs._jobs.handler.context import ContextInternals, get_internals, running_context
-from actorjobs._jobs.handler.logs import JOB_LOGGER
+from actorjobs._jobs.handler.logs import JOB_LOGGER, format_record
 
 is_capture_paused: ContextVar[bool] = ContextVar("actorjobs_is_capture_paused", default=False)
 """Whether to skip records, because a child process has already captured them."""
@@ -28,7 +28,8 @@ def _capture(logger: logging.Logger, record: logging.LogRecord) -> bool:
     attempt = _find_capturing_attempt(logger, record.levelno)
     if attempt is None:
         return True
-    attempt.keep_record(record)
+    if sink := attempt.get_log_sink(record.levelno):
+        sink.append(format_record(record))
     return record.levelno >= logger.getEffectiveLevel()  # Otherwise, it was created only to be captured.
 
 

@@ -5,8 +5,11 @@ from __future__ import annotations
 import logging
 import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import PurePath
 from typing import Any, Final, NamedTuple, cast
 
 import orjson
@@ -73,24 +76,56 @@ class RawLine(NamedTuple):
     @property
     def size(self) -> int:
         """The approximate stored size in bytes."""
-        texts = (self.logger, self.message, self.traceback)
-        return LINE_OVERHEAD + sum(min(len(text[:MAX_LINE_BYTES].encode()), MAX_LINE_BYTES) for text in texts)
+        return LINE_OVERHEAD + _measure(self.logger) + _measure(self.message) + _measure(self.traceback)
+
+
+def _measure(text: str) -> int:
+    size = len(text) if text.isascii() else len(text[:MAX_LINE_BYTES].encode())
+    return size if size < MAX_LINE_BYTES else MAX_LINE_BYTES
 
 
 def format_record(record: logging.LogRecord) -> RawLine:
     """Format a record immediately, because its arguments may change later."""
     try:
-        message, traceback = _format(record)
+        texts = _format(record.msg, record.getMessage, vars(record), record.exc_info)
     except Exception as error:  # A logging call must never fail the handler.
-        message = f"Cannot format the record logged at {record.filename}:{record.lineno}: {type(error).__name__}"
-        traceback = ""
-    texts = (record.levelname, str(record.name), message[:MAX_RAW_LENGTH], traceback[-MAX_RAW_LENGTH:])
-    return RawLine(record.created, *(text.encode(errors="replace").decode() for text in texts))
+        texts = _describe_failure(error, record.filename, record.lineno), ""
+    return _build_line(record.created, record.levelname, str(record.name), *texts)
 
 
-def _format(record: logging.LogRecord) -> tuple[str, str]:
-    fields = {name: value for name, value in vars(record).items() if name not in _OMITTED_ATTRIBUTES}
-    template: object = record.msg
+def format_call(level: int, template: object, args: tuple[object, ...], options: Mapping[str, Any]) -> RawLine:
+    """Format a call of `JobLogger.log` like its record, which would take longer to create than to format."""
+    try:
+        render = partial(_interpolate, template, args)
+        texts = _format(template, render, options.get("extra") or {}, options.get("exc_info"))
+    except Exception as error:  # A logging call must never fail the handler.
+        path, line_number, *_ = logging.getLogger(JOB_LOGGER).findCaller(stacklevel=3)
+        texts = _describe_failure(error, PurePath(path).name, line_number), ""
+    return _build_line(time.time(), logging.getLevelName(level), JOB_LOGGER, *texts)
+
+
+def _interpolate(template: object, args: tuple[Any, ...]) -> str:
+    """Apply the arguments by the rules of `logging.LogRecord`."""
+    if len(args) == 1 and isinstance(args[0], Mapping) and args[0]:
+        return str(template) % args[0]
+    return str(template) % args if args else str(template)
+
+
+def _describe_failure(error: Exception, filename: str, line_number: int) -> str:
+    return f"Cannot format the record logged at {filename}:{line_number}: {type(error).__name__}"
+
+
+def _build_line(created: float, level: str, logger: str, message: str, traceback: str) -> RawLine:
+    texts = (level, logger, message[:MAX_RAW_LENGTH], traceback[-MAX_RAW_LENGTH:])
+    if all(map(str.isascii, texts)):
+        return RawLine(created, *texts)
+    return RawLine(created, *(text.encode(errors="replace").decode() for text in texts))
+
+
+def _format(
+    template: object, render: Callable[[], str], attributes: Mapping[str, Any], exc_info: object
+) -> tuple[str, str]:
+    fields = {name: value for name, value in attributes.items() if name not in _OMITTED_ATTRIBUTES}
     traceback = ""
     if isinstance(template, Mapping) and "event" in template:  # structlog leaves the rendering to its formatter.
         event = cast("Mapping[str, Any]", template)
@@ -99,11 +134,13 @@ def _format(record: logging.LogRecord) -> tuple[str, str]:
         traceback = str(fields.pop("exception", ""))
         error = fields.pop("exc_info", None)
     else:
-        message = record.getMessage()
+        message = render()
         error = None
-    error = record.exc_info or error
+    error = exc_info or error
     if error and not traceback:
-        traceback = _formatter.formatException(get_exc_info(error))
+        traceback = _formatter.formatException(_get_exc_info(error))
+    if not fields:
+        return message, traceback
     pairs = (
         f"{name}={REDACTED if is_secret_field(name, value) else repr(_redact_nested(value))}"
         for name, value in fields.items()
@@ -124,7 +161,7 @@ def _redact_nested(value: Any) -> Any:
     return value
 
 
-def get_exc_info(error: object) -> Any:
+def _get_exc_info(error: object) -> Any:
     """Convert the `exc_info` argument of a logging call to a tuple."""
     if isinstance(error, BaseException):
         return type(error), error, error.__traceback__
@@ -174,12 +211,13 @@ class AttemptLog:
 def encode_lines(lines: list[RawLine], redact: Callable[[str], str]) -> str:
     """Return the stored form of a log: a JSON array of `[time, level, logger, message]`."""
     rows: list[tuple[float, str, str, str]] = []
+    loggers = {name: redact(name) for name in {line.logger for line in lines}}
     for line in lines:
         # Redact first, because a secret that was cut in two would no longer be found.
         message = clip(redact(line.message), MAX_LINE_BYTES)
         if line.traceback:
             message += "\n" + clip(redact(line.traceback), MAX_LINE_BYTES, keep_end=True)
-        rows.append((round(line.created, 3), line.level, redact(line.logger), message))
+        rows.append((round(line.created, 3), line.level, loggers[line.logger], message))
     return orjson.dumps(rows).decode()
 
 
