@@ -115,7 +115,8 @@ def _parse_names(criterion: str, value: Any) -> tuple[str, ...] | None:
     if value is None or isinstance(value, ExactJobs):
         return value
     is_single = isinstance(value, str | int | bytes | bytearray) or not hasattr(value, "__iter__")
-    names: list[Any] = [value] if is_single else check_count(value, f"values for {criterion}", high=MAX_NAMES)
+    values: Any = [value] if is_single else value
+    names: list[Any] = check_count(values, f"values for {criterion}", high=MAX_NAMES)
     if criterion == "tenant":
         return tuple(map(normalize_tenant, names))
     for name in names:

@@ -87,7 +87,7 @@ def keep_digits(value: Any, shape: Shape, path: Path = ()) -> Any:
         return value
     if DECIMAL in shape.kinds and shape.kinds.isdisjoint({"string", "number", ANY}):
         return str(value)
-    may_need_digits = DECIMAL in shape.kinds or shape.kinds == {"integer"}
+    may_need_digits = DECIMAL in shape.kinds or shape.kinds == frozenset({"integer"})
     if may_need_digits and not _is_float(value):
         raise EntryInvalid(Problem(path, "This number would be rounded. To keep its digits, put it in quotes."))
     return float(value)

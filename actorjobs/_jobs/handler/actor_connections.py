@@ -45,5 +45,5 @@ def _list_parts(value: Any) -> list[object]:
         state: Any = object.__getstate__(value)
     except Exception:  # An empty slot falls back to the application's `__getattr__`.
         return []
-    attributes, slots = state if type(state) is tuple else (state, None)
-    return [*(attributes or {}).values(), *(slots or {}).values()]
+    attributes, slots = cast("tuple[Any, Any]", state if type(state) is tuple else (state, None))
+    return [item for fields in (attributes, slots) if fields for item in fields.values()]

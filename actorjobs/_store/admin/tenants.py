@@ -115,7 +115,7 @@ class TenantStore(Repository):
         found: dict[str, set[str]] = {}
         if not candidates:
             return found
-        partitions: Select[Any] = select(runs.c.tenant, runs.c.partition_key).distinct()
+        partitions: Select[Any, Any] = select(runs.c.tenant, runs.c.partition_key).distinct()
         for query in self._select_unfinished(partitions.where(unindexed(runs.c.partition_key != "")), where):
             for tenant, partition_key in connection.execute(query):
                 if tenant in candidates:
@@ -135,14 +135,14 @@ class TenantStore(Repository):
         )
         return union_all(*self._select_unfinished(groups.group_by(runs.c.tenant), where))
 
-    def _select_unfinished(self, query: Select[Any], where: RunFilter) -> tuple[Select[Any], Select[Any]]:
+    def _select_unfinished(self, query: Select[*tuple[Any, ...]], where: RunFilter) -> list[Select[*tuple[Any, ...]]]:
         """Restrict a query to the matching waiting runs, and to the matching running runs."""
         query = query.where(runs.c.namespace == self._context.namespace)
         if where != RunFilter():
             query = query.where(unindexed(build_condition(self._context, where)))
         # MySQL has no partial indexes, so only an index that starts with the state skips finished runs.
         query = force_index(query, runs, "actorjobs_runs_listed")
-        return query.where(as_indexed(WAITING_SQL)), query.where(as_indexed(RUNNING_SQL))
+        return [query.where(as_indexed(WAITING_SQL)), query.where(as_indexed(RUNNING_SQL))]
 
     @reads
     def pauses(self, connection: Connection) -> Mapping[str, datetime]:

@@ -85,7 +85,7 @@ def _build_run_node(ctx: RequestContext, run: Run, trigger: str = "") -> Node:
 
 def _build_group_node(name: str, states: Mapping[str, int], url: str) -> Node:
     """Build the node for a group of runs or batches from the number in each state."""
-    counts = dict.fromkeys(_CELL_LABELS, 0)
+    counts: dict[str, int] = dict.fromkeys(_CELL_LABELS, 0)
     for state, count in states.items():
         counts[_label_cell(state)] += count
     note = ", ".join(f"{format_count(count)} {label}" for label, count in counts.items() if count)

@@ -81,7 +81,7 @@ class Input:
         kinds = self.shape.kinds
         if self.shape.options:
             return Control.CHOICE
-        if kinds in ({"string"}, {"password"}):
+        if len(kinds) == 1 and kinds <= {"string", "password"}:
             return Control.TEXT
         if len(kinds) == 1 and self.shape.types <= {"string", "integer", "number", "null"}:
             return Control.SCALAR
@@ -90,7 +90,7 @@ class Input:
     @property
     def is_instant(self) -> bool:
         """Whether the input takes a date and time in the page's time zone."""
-        return self.shape.kinds == {"date-time"}
+        return self.shape.kinds == frozenset({"date-time"})
 
     @property
     def format(self) -> str:

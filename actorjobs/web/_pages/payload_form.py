@@ -71,7 +71,7 @@ class PayloadForm:
         shape = Shape.from_schema(schema)
         self._has_fields = _has_fields(shape) and isinstance(shown, dict | None)
         if self._has_fields:
-            self._inputs = _build_inputs(shape, shown or {}, zone)
+            self._inputs = _build_inputs(shape, cast("dict[str, Any]", shown or {}), zone)
         else:
             self._inputs = {name: Input(path=(), shape=shape, shown=shown, zone=zone)}
 
