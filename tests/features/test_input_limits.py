@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict, UserList, deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -69,10 +69,44 @@ def test_an_iterator_is_read_only_up_to_the_size_limit(annotation: Any, wrap: Ca
         encode(annotation, wrap(endless()))
 
 
-@pytest.mark.parametrize("value", [["x"] * 600, [["x"] * 30] * 30, range(10**30), set(range(600))])
-def test_items_are_counted_before_they_are_validated(value: object) -> None:
+class Pages:
+    def __iter__(self) -> Iterator[int]:
+        return endless()
+
+
+class Cursor(BaseModel):
+    position: int
+
+    def __next__(self) -> int:
+        pytest.fail("The cursor was advanced.")
+
+
+@pytest.mark.parametrize("value", [[1] * 600, range(10**12), set(range(600)), Pages(), [[1] * 10_000] * 1000])
+def test_a_collection_is_validated_only_up_to_the_size_limit(value: object) -> None:
     with pytest.raises(aj.PayloadInvalid, match="more than 512 items"):
         encode(list[int], value)
+
+
+@pytest.mark.parametrize("value", [[["x"] * 30] * 30, UserList(["x"] * 30)])
+def test_the_validation_of_a_large_value_stops_at_its_first_error(value: object) -> None:
+    with pytest.raises(aj.PayloadInvalid, match=r"payload\[0\]") as caught:
+        encode(list[int], value)
+    assert "[1]" not in str(caught.value)
+
+
+def test_items_that_validation_discards_do_not_count_toward_the_size_limit() -> None:
+    row = {"data": 1, "embedding": [0.0] * 1536}
+    assert encode(list[Untyped], [row]) == encode(list[Untyped], iter([row])) == '[{"data":1}]'
+    assert encode(set[int], [1, 2] * 1000) == "[1,2]"
+
+
+def test_a_type_with_its_own_validator_is_not_read_as_an_iterator() -> None:
+    assert encode(list[Cursor], [Cursor(position=2)]) == '[{"position":2}]'
+
+
+def test_a_failing_iterator_is_named_as_the_cause() -> None:
+    with pytest.raises(aj.PayloadInvalid, match="An iterator in payload raised ZeroDivisionError"):
+        encode(list[int], (1 // number for number in (1, 0)))
 
 
 def test_the_densest_value_that_fits_is_accepted() -> None:
