@@ -41,10 +41,10 @@ MAX_KNOWN_PARTITIONS = 200_000
 """The size at which a waitlist is discarded, and not rebuilt for `MAX_WAIT_SECONDS`."""
 MAX_WAIT_SECONDS = 300.0
 """The time after which a limit key is checked again, in case its state or the clock was reset."""
-MAX_BUDGET_WAIT_SECONDS = 60.0
-"""The time after which a run that costs too much is checked again, in case it was canceled."""
-RECHECK_STEP_SECONDS = 10.0
-"""The multiple to which those two times are rounded, so that one claim checks many keys."""
+BUDGET_RECHECKS_PER_SECOND = 200
+"""The pace at which runs that cost too much are checked again, in case they were canceled or replaced."""
+RECHECK_GROUPS = 10
+"""The number of groups in which a waitlist is checked again, so that one claim checks many keys."""
 SWEEP_INTERVAL_SECONDS = 0.8
 """A little less than the interval of the polls that wake an idle queue."""
 COMMIT_SECONDS = 0.25
@@ -145,9 +145,10 @@ class PartitionFinder:
         if self._waitlist is None:
             self._start_if_needed(len(budgets.waiting))
             return
+        max_seconds = min(len(self._waitlist) / BUDGET_RECHECKS_PER_SECOND + 1, MAX_WAIT_SECONDS)
         for row in budgets.waiting:
             keys = budgets.shortfalls.keys() & PartitionKey.parse(row.partition_key).limit_keys
-            until = self._compute_release([locked.limiters[key] for key in keys], MAX_BUDGET_WAIT_SECONDS)
+            until = self._compute_release([locked.limiters[key] for key in keys], max_seconds)
             self._waitlist.block(row.partition_key, until=until)
 
     def _start_if_needed(self, waiting_count: int) -> None:
@@ -162,7 +163,8 @@ class PartitionFinder:
     def _compute_release(self, limiters: Iterable[Limiter], max_seconds: float) -> float:
         """Return the monotonic time at which the first of these limiters has capacity."""
         now = self._context.clock.monotonic()
-        until = math.ceil((now + max_seconds) / RECHECK_STEP_SECONDS) * RECHECK_STEP_SECONDS
+        step = math.ceil(max_seconds / RECHECK_GROUPS)
+        until = math.ceil((now + max_seconds) / step) * step
         for limiter in limiters:
             available_at = limiter.available_at
             if available_at is not None:

@@ -106,11 +106,22 @@ async def test_waiting_runs_start_when_their_time_comes(
 ) -> None:
     _, waiting = await fill(store, peer, wait)
     next_due = (await claim_once(store)).next_due
-    assert next_due == pytest.approx(20, abs=0.1)
+    assert next_due == pytest.approx(20, abs=0.1) or wait == "budget"  # A budget is checked again sooner.
     await clock.advance(19)
     assert await claim_ids(store) == []
     await clock.advance(1.1)
     assert sorted(await claim_ids(store)) == sorted(waiting)
+
+
+async def test_affordable_run_starts_soon_after_the_costly_run_ahead_is_canceled(
+    store: Store, peer: Store, clock: VirtualClock
+) -> None:
+    _, waiting = await fill(store, peer, "budget")
+    cheap = await insert_runs(peer, for_customer("c17", 1, tenant="c17"))
+    assert await claim_ids(store) == []
+    await peer.runs.cancel_many([waiting[17]], None, None)
+    await clock.advance(3)
+    assert await claim_ids(store) == cheap
 
 
 async def test_waiting_run_starts_when_another_worker_frees_its_slot(store: Store, peer: Store) -> None:
