@@ -33,13 +33,13 @@ OPTIONS = (
 )
 
 _SEVERAL_HOSTS = re.compile(r"(?P<before>postgres[^:]*://([^@/]*@)?)(?P<hosts>[^@/?]*,[^@/?]*)(?P<after>.*)", re.DOTALL)
-_LOGIN_OPTION = re.compile(r"[?&](user|password)=[^&]*")
+_LOGIN_OPTION = re.compile(r"(?P<login>^[^/]*//[^@/]*@)|[?&](user|password)=[^&]*")
 
 
 def parse_url(text: str) -> URL:
     """Parse a URL, allowing libpq's `postgres://` and `user@one:1,two:2/name` forms."""
     # SQLAlchemy would take the text after an "@" for the host, even in the query.
-    text = _LOGIN_OPTION.sub(lambda option: option[0].replace("@", "%40"), text)
+    text = _LOGIN_OPTION.sub(lambda match: match["login"] or match[0].replace("@", "%40"), text)
     match = _SEVERAL_HOSTS.fullmatch(text)
     if match is None:
         url = make_url(text)

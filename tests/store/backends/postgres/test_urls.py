@@ -26,6 +26,10 @@ def test_login_in_the_query_takes_precedence_and_is_masked(authority: str) -> No
     assert SECRET not in f"{redact_store_url(url)} {parsed!r} {runtime!r} {runtime.settings!r} {runtime.settings}"
 
 
+def test_password_may_look_like_an_option() -> None:
+    assert parse_url("postgresql://ann:a&user=b@db/shop").password == "a&user=b"
+
+
 async def test_login_in_the_query_is_used_and_renewed(postgres_url: str) -> None:
     server = make_url(postgres_url)
 
