@@ -102,7 +102,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     root = tmp_path / "50% of a shop?"
     (root / "tools/scripts").mkdir(parents=True)
     (root / "pyproject.toml").write_text("[tool.actorjobs]\n")
-    (root / "tools/pyproject.toml").write_text("[tool.ruff]\n{{ a template }}")
+    (root / "tools/pyproject.toml").write_text("[tool.ruff]\n{{ René's template }}", encoding="latin-1")
     monkeypatch.chdir(root / "tools/scripts")
     monkeypatch.delenv("ACTORJOBS_STORE_URL", raising=False)
     return root

@@ -18,11 +18,11 @@ def decode_text(raw: bytes, what: str, error: type[ActorJobsError] = InvalidOpti
         raise error(f"Cannot read {what}: it is not valid UTF-8. Save it as UTF-8.") from None
 
 
-def read_settings_file(path: Path, what: str) -> str:
+def read_settings_file(path: Path, what: str, *, containing: bytes = b"") -> str:
     """Read a settings file, which may be a pipe. Errors refer to it as `what`.
 
     Returns:
-        The text, with its original line endings.
+        The text, with its original line endings, or `""` if the file lacks `containing`.
 
     Raises:
         InvalidOption: The file is unreadable, too large, or not UTF-8.
@@ -32,6 +32,8 @@ def read_settings_file(path: Path, what: str) -> str:
             raw = file.read(MAX_SETTINGS_BYTES + 1)
     except OSError as error:
         raise InvalidOption(f"Cannot read {what}: {error.strerror}.") from None
+    if containing not in raw:
+        return ""
     if len(raw) > MAX_SETTINGS_BYTES:
         raise InvalidOption(
             f"Expected {what} to be at most {MAX_SETTINGS_BYTES:,} bytes. Check that it is the right file."

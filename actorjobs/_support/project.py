@@ -59,9 +59,8 @@ def find_project() -> Project | None:
 
 
 def _read_table(file: Path) -> dict[str, Any] | None:
-    text = read_settings_file(file, str(file))
-    if "actorjobs" not in text and file.parent != Path():  # An unrelated file, such as a template's.
-        return None
+    # A file further up may be unrelated, such as a template's, and then need not be valid.
+    text = read_settings_file(file, str(file), containing=b"" if file.parent == Path() else b"actorjobs")
     try:
         tools = _parse_toml(text).get("tool", {})
     except tomllib.TOMLDecodeError as error:
