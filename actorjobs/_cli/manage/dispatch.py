@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Generator, Sequence
 from contextlib import closing, contextmanager
@@ -194,8 +195,9 @@ def _dispatch_file(
         shape = Shape.from_schema(build_schema(get_definitions(runtime)[name].payload.codec))
         lists = not shape.types.isdisjoint({"array", ANY})
         with open_payload_file(path, validate, lists=lists, skip_invalid=skip_invalid) as file:
-            if file.rejected_count and not skip_invalid:
-                advice = "Nothing was dispatched. Fix the invalid lines, or pass --skip-invalid."
+            if file.rejected_count and not (skip_invalid and file.valid_count):
+                alternative = ", or pass --skip-invalid" if file.valid_count else ""
+                advice = f"Nothing was dispatched. Fix the invalid lines{alternative}."
                 _print_summary(file, progress, advice, as_json)
                 raise typer.Exit(2)
             try:
@@ -226,6 +228,7 @@ def _track_chunk(progress: _Progress, chunk: Sequence[Line]) -> Generator[None]:
         if not (isinstance(error, StoreUnavailable) and error.may_have_committed):
             progress.next_line = first
             progress.uncertain = None
+        error.args = (re.sub(r"^Envelope (\d+)", lambda match: f"Line {chunk[int(match[1])].number}", str(error)),)
         raise
     progress.accepted += len(chunk)
     progress.uncertain = None

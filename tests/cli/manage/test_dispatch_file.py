@@ -111,6 +111,12 @@ def test_only_the_first_errors_are_listed(cli: Cli) -> None:
 
 
 @pytest.mark.slow
+def test_file_without_a_valid_line_fails_despite_skip_invalid(cli: Cli) -> None:
+    save("name,age", "Ada,36")
+    assert cli.json(*GREET, "--skip-invalid", status=2)["rejected_count"] == 2
+
+
+@pytest.mark.slow
 def test_long_line_is_rejected_as_one_line(cli: Cli) -> None:
     longest = ADA[:-1].ljust(MAX_SIZE - 1) + "}"
     save(longest, " " * 3 * MAX_SIZE + ADA, "?", RENE, encoding="utf-8-sig")
@@ -139,6 +145,9 @@ def test_conflict_names_the_first_line_that_was_not_dispatched(cli: Cli, monkeyp
     save(ADA, RENE, "", '{"name": "Grace"}', ADA)
     report = cli.json("dispatch", "once", "--file", "rows.jsonl", status=1)
     assert (report["accepted"], report["next_line"], report["uncertain"], count_runs(cli)) == (2, 4, None, 2)
+
+    save("", "", RENE)
+    assert "Line 3: " in cli("dispatch", "once", "--file", "rows.jsonl")[2]
 
 
 @pytest.mark.slow_variants
