@@ -32,7 +32,7 @@ def read_settings_file(path: Path, what: str, *, containing: bytes = b"") -> str
             raw = file.read(MAX_SETTINGS_BYTES + 1)
     except OSError as error:
         raise InvalidOption(f"Cannot read {what}: {error.strerror}.") from None
-    if containing not in raw:
+    if containing not in raw.replace(b"\0", b""):  # UTF-16 pads each letter with a NUL.
         return ""
     if len(raw) > MAX_SETTINGS_BYTES:
         raise InvalidOption(

@@ -164,7 +164,7 @@ class PartitionFinder:
         """Return the monotonic time at which the first of these limiters has capacity."""
         now = self._context.clock.monotonic()
         step = math.ceil(max_seconds / RECHECK_GROUPS)
-        until = math.ceil((now + max_seconds) / step) * step
+        until: float = math.ceil((now + max_seconds) / step) * step
         for limiter in limiters:
             available_at = limiter.available_at
             if available_at is not None:

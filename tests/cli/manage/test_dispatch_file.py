@@ -146,7 +146,7 @@ def test_conflict_names_the_first_line_that_was_not_dispatched(cli: Cli, monkeyp
     report = cli.json("dispatch", "once", "--file", "rows.jsonl", status=1)
     assert (report["accepted"], report["next_line"], report["uncertain"], count_runs(cli)) == (2, 4, None, 2)
 
-    save("", "", RENE)
+    save('{"name": "Alan"}', "", RENE)
     assert "Line 3: " in cli("dispatch", "once", "--file", "rows.jsonl")[2]
 
 
