@@ -111,9 +111,10 @@ class Chains:
 
     async def _check_dependencies(self, run: Run, link_ids: Sequence[str]) -> None:
         """Refuse to restore links if only some of them could then be performed."""
+        restored_ids = set(link_ids)
         for dependent_id, dependency_id, outcome in await self._store.dependencies.find_lost([*link_ids, run.id]):
             # If the earliest link cannot start, none is performed.
-            if dependency_id not in link_ids and dependent_id != link_ids[0]:
+            if dependency_id not in restored_ids and dependent_id != link_ids[0]:
                 advice = "Dispatch a new chain." if "deleted" in outcome else "Retry that dependency first."
                 raise RunStateConflict(
                     f"Run {run.id} cannot be restored, because its chain also waits for {dependency_id}, "

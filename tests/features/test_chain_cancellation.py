@@ -13,6 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 import actorjobs as aj
 from actorjobs.testing import RecordingDispatcher
 from actorjobs.testing.harness import JobHarness
+from tests.store.conformance.support import statements
 from tests.support.waiting import becomes, until
 
 done: list[str] = []
@@ -89,6 +90,22 @@ async def test_cancellation_by_id_stops_every_link_until_it_is_undone(harness: J
     await getattr(harness.runtime.runs, recovery)(run_id)
     await harness.advance(20)
     assert done == ["reserve", "charge", "ship"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recovery", ["retry", "replay"])
+async def test_restoring_a_chain_takes_no_more_statements_per_link_if_it_is_long(runs_url: str, recovery: str) -> None:
+    per_link: list[float] = []
+    async with aj.Runtime(store=runs_url, jobs=JOBS).client() as client:
+        for length in (10, 40):
+            handle = await aj.chain(*(work.step(str(number)) for number in range(length))).dispatch()
+            await handle.cancel()
+            with statements() as executed:
+                await getattr(client.runs, recovery)(handle.id)
+            per_link.append(len(executed) / length)
+            assert not await client.runs.list(state="canceled", replayed=False)
+    short, long = per_link
+    assert long < short * 1.1
 
 
 async def test_dead_letter_is_canceled_so_that_a_bulk_retry_skips_it(harness: JobHarness) -> None:

@@ -162,11 +162,13 @@ def find_continuing_links(connection: Connection, run_ids: Iterable[str]) -> dic
 def find_canceled_links(connection: Connection, run_id: str) -> Sequence[str]:
     """Return the links before a run that were canceled through a later link, or are being canceled, earliest first."""
     path = [run_id]
+    seen = {run_id}
     canceled: list[str] = []
     for dependent_id in path:
         for link in _fetch_previous(connection, [dependent_id]):
-            if link.id in path:  # Corrupt rows can form a cycle.
+            if link.id in seen:  # Corrupt rows can form a cycle.
                 continue
+            seen.add(link.id)
             if link.is_canceled and _has_later_source(connection, link, run_id):
                 canceled.append(link.id)
                 path.append(link.id)
