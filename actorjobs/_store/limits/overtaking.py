@@ -44,9 +44,10 @@ _LATER = select(_later.c.id).where(
     tuple_(*_later.c[*POSITION]) > tuple_(*POSITION.values()),
     _overtakes(_later),
 )
-_OUT_OF_ORDER = select(runs.c.id).where(
-    runs.c.is_out_of_order.is_not(None) | is_found(force_index(_LATER, _later, _POSITION_INDEX))
-)
+_LAST_LATER = force_index(_LATER, _later, _POSITION_INDEX).order_by(*(_later.c[name].desc() for name in POSITION))
+_LAST_OVERTAKING = select(_LAST_LATER.limit(1).scalar_subquery().label("id")).select_from(runs)
+"""The ID of the last run that has overtaken each run, or NULL if there is none."""
+_MARKED = select(runs.c.id).where(runs.c.is_out_of_order.is_not(None))
 _OVERTAKING = POSITIONS.where(_overtakes(runs))
 _UNMARKED = force_index(POSITIONS, runs, _POSITION_INDEX).where(
     runs.c.order_rank.in_([rank.value for rank in OrderRank]),
@@ -85,9 +86,17 @@ def filter_dead_lettered(connection: Connection, failed: Collection[RunStatus]) 
     return dead_ids.union(fetch_ids(connection, _WAS_DEAD_LETTER, runs.c.id, other_ids))
 
 
-def find_out_of_order(connection: Connection, run_ids: Iterable[str]) -> set[str]:
+def find_out_of_order(connection: Connection, run_ids: Collection[str]) -> set[str]:
     """Return the IDs of those of the runs that a later run has overtaken."""
-    return set(fetch_ids(connection, _OUT_OF_ORDER, runs.c.id, run_ids))
+    positions = Position.read_all(fetch_among(connection, POSITIONS, runs.c.id, run_ids))
+    # A search reads past the key's other dead letters, so one search per run would be quadratic.
+    first_ids = {run.order_key: run.id for run in sorted(positions, key=attrgetter("sort_key"), reverse=True)}
+    last_ids = filter(None, fetch_ids(connection, _LAST_OVERTAKING, runs.c.id, first_ids.values()))
+    overtaking = Position.read_all(fetch_among(connection, POSITIONS, runs.c.id, last_ids))
+    last = {run.order_key: run.sort_key[:-1] for run in overtaking}  # As in `_LATER`, the ID breaks no ties.
+    overtaken_ids = {run.id for run in positions if run.order_key in last and run.sort_key[:-1] < last[run.order_key]}
+    # The marks are read last, because a later run that is deleted meanwhile leaves only its marks.
+    return overtaken_ids.union(fetch_ids(connection, _MARKED, runs.c.id, run_ids))
 
 
 def mark_out_of_order(context: StoreContext, connection: Connection, run_ids: Iterable[str]) -> None:
