@@ -63,7 +63,7 @@ class Processes:
         """Start waiting for a result, and return once the worker knows of the wait."""
         self.requested.clear()
         result = asyncio.create_task(run.result(timeout=TIMEOUT_SECONDS))
-        await until(lambda: self.requested)
+        await until(lambda: set(self.requested) - {"probe"})  # Some probes may still be on their way.
         return result
 
 
