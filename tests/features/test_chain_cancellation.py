@@ -108,6 +108,17 @@ async def test_restoring_a_chain_takes_no_more_statements_per_link_if_it_is_long
     assert long < short * 1.1
 
 
+@pytest.mark.slow
+async def test_retrying_an_early_link_of_a_long_chain_restores_the_links_before_it(runs_url: str) -> None:
+    async with aj.Runtime(store=runs_url, jobs=JOBS).client() as client:
+        handle = await aj.chain(*(work.step(str(number)) for number in range(120))).dispatch()
+        first = await handle.current()
+        ids = sorted(run.id for run in await client.runs.list(limit=120))
+        await handle.cancel()
+        await client.runs.retry(ids[5])
+        assert (await client.runs.get(first.id)).state == "queued"
+
+
 async def test_dead_letter_is_canceled_so_that_a_bulk_retry_skips_it(harness: JobHarness) -> None:
     shop["fails"] = "charge"
     handle = await order().dispatch()

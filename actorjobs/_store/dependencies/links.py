@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 from typing import NamedTuple
 
 from sqlalchemy import Connection, and_, select
@@ -90,7 +91,6 @@ _LATER_RUNS = (
     .where(is_found(select(_others.c.id).where(among(_others.c.id), _others.c.is_intermediate.is_not(None))))
     .order_by("depth")
 )
-_UNSUCCESSFUL_DEPENDENTS = select_dependents(_Dependent, runs.c.state != RunState.SUCCEEDED.value)
 _BLOCKED_IDS = select(dependencies.c.dependent_id.label("id"))
 _NEXT_LINKS = (
     _NextLink.select(runs)
@@ -164,12 +164,15 @@ def find_canceled_links(connection: Connection, run_id: str) -> Sequence[str]:
     path = [run_id]
     seen = {run_id}
     canceled: list[str] = []
+    find_earlier = cache(partial(_find_earlier_ids, connection))
     for dependent_id in path:
         for link in _fetch_previous(connection, [dependent_id]):
             if link.id in seen:  # Corrupt rows can form a cycle.
                 continue
             seen.add(link.id)
-            if link.is_canceled and _has_later_source(connection, link, run_id):
+            # The source can be any later link, even of another chain that shares this one.
+            source_id = link.canceled_with
+            if link.is_canceled and source_id and (source_id == run_id or link.id in find_earlier(source_id)):
                 canceled.append(link.id)
                 path.append(link.id)
             elif not link.is_finished:  # An interrupted recovery continues.
@@ -214,12 +217,14 @@ def _find_canceled_ends(connection: Connection, run_ids: Collection[str]) -> set
     return canceled_ids
 
 
-def _has_later_source(connection: Connection, link: _Link, run_id: str) -> bool:
-    """Return `True` if a link was canceled through this run, or through another chain that shares the link."""
-    if link.canceled_with in (None, run_id):
-        return link.canceled_with is not None
-    dependents = _Dependent.read_all(connection.execute(_UNSUCCESSFUL_DEPENDENTS, {"ids": [link.id]}).mappings())
-    return any(run.id == link.canceled_with for run in dependents)
+def _find_earlier_ids(connection: Connection, run_id: str) -> set[str]:
+    """Return the links before a run, back to the last one that has succeeded."""
+    earlier_ids: set[str] = set()
+    frontier = {run_id}
+    while frontier:
+        frontier = {link.id for link in _fetch_previous(connection, frontier) if not link.has_succeeded} - earlier_ids
+        earlier_ids |= frontier
+    return earlier_ids
 
 
 def protect_joined_links(connection: Connection, joins: Iterable[tuple[str, NewRow]], *, waits: bool = True) -> None:
