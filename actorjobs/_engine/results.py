@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Generator
+from collections.abc import Collection, Generator
 from contextlib import contextmanager, suppress
 from typing import TypeAlias
 
@@ -24,6 +24,8 @@ _Wait: TypeAlias = asyncio.Future[RunStamp | None]
 
 SIGNAL_AFTER_SECONDS = 0.03
 """The age at which a wait requests a signal. Until then, its polls are frequent enough."""
+SEARCH_PAUSE_FACTOR = 10
+"""The pause after a search for failed dependencies, as a multiple of its duration."""
 
 
 class Results(Subscriber):
@@ -44,6 +46,8 @@ class Results(Subscriber):
         """The runs of each upcoming poll by its time, each with the start of its latest wait."""
         self._requested: set[str] = set()
         """The awaited runs for which a signal has been requested."""
+        self._search_at: dict[str, float] = {}
+        """The time of the next search for failed dependencies, for each awaited run that has had one."""
         self._has_new_poll = asyncio.Event()
         self._is_closed = False
         self.waiters = 0
@@ -144,6 +148,7 @@ class Results(Subscriber):
                 del self._waiting[run_id]
             if run_id not in self._waiting:
                 self._requested.discard(run_id)
+                self._search_at.pop(run_id, None)
 
     def check_open(self) -> None:
         """Raise `NoRuntime` if the runtime has been closed."""
@@ -232,13 +237,26 @@ class Results(Subscriber):
         """Return the runs that have finished, were deleted, or depend on a failed run."""
         states = await self._store.runs.states(run_ids)
         scheduled = [run_id for run_id in run_ids if states.get(run_id) is RunState.SCHEDULED]
-        blocked = await self._store.dependencies.find_failed(scheduled) if scheduled else ()
+        blocked = await self._find_blocked(scheduled)
         finished: list[str] = []
         for run_id in run_ids:
             state = states.get(run_id)
             if state is None or state in TERMINAL or run_id in blocked:
                 finished.append(run_id)
         return finished
+
+    async def _find_blocked(self, run_ids: list[str]) -> Collection[str]:
+        """Return the runs that depend on a failed run, among those whose last search is old enough."""
+        # A search reads every remaining link, so one per poll would make a long chain's cost quadratic.
+        started_at = time.monotonic()
+        due_ids = [run_id for run_id in run_ids if self._search_at.get(run_id, started_at) <= started_at]
+        if not due_ids:
+            return ()
+        blocked = await self._store.dependencies.find_failed(due_ids)
+        now = time.monotonic()
+        for run_id in self._waiting.keys() & due_ids:
+            self._search_at[run_id] = now + SEARCH_PAUSE_FACTOR * (now - started_at)
+        return blocked
 
 
 def _closed_error() -> NoRuntime:

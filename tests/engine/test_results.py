@@ -184,3 +184,27 @@ async def test_closing_fails_pending_and_later_waits(waits: Waits) -> None:
     assert "actorjobs-results" not in {task.get_name() for task in asyncio.all_tasks()}
     with pytest.raises(NoRuntime):
         await waits.results.check_can_wait()
+
+
+async def test_slow_search_for_failed_dependencies_is_repeated_less_often(
+    waits: Waits, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    find_failed = waits.find_failed
+    searches: list[Sequence[str]] = []
+
+    async def search_slowly(run_ids: Sequence[str]) -> set[str]:
+        searches.append(run_ids)
+        await waits.real_time.sleep(MAX_POLL_INTERVAL)
+        return await find_failed(run_ids)
+
+    monkeypatch.setattr(waits, "find_failed", search_slowly)
+    waits.stored["a"] = RunState.SCHEDULED
+    wait = await waits.start("a")
+    for _ in range(10):
+        await waits.poll()
+    assert len(searches) == 1
+
+    waits.failed_dependencies.add("a")
+    for _ in range(5):
+        await waits.poll()
+    assert wait.result()
