@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager
 from contextvars import Context
 from dataclasses import dataclass
 
-from actorjobs._store.engine.insert_progress import InsertProgress
+from actorjobs._store.execution.insert_progress import InsertProgress
 from actorjobs._store.sql.database import STALL_CAUSE
 from actorjobs._tasks import Cancellation
 from actorjobs.errors import StoreUnavailable

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TypeAlias, TypeVar
 
 from actorjobs._model.run import Accepted, Envelope, ReceivedEnvelope
-from actorjobs._store.engine.dispatches import OnSend
+from actorjobs._store.execution.dispatches import OnSend
 from actorjobs._store.store import Store
 from actorjobs.errors import StoreUnavailable
 

@@ -27,20 +27,20 @@ from actorjobs._support.threads import SerialExecutor
 from actorjobs._tasks import Cancellation, capture_result, start_task
 
 
-class Failure(NamedTuple):
+class InstanceError(NamedTuple):
     """An error of an instance as redacted text, which can cross a process boundary."""
 
     summary: str
     stack: str = ""
 
     @classmethod
-    def from_error(cls, error: BaseException) -> Failure:
+    def from_error(cls, error: BaseException) -> InstanceError:
         info = truncate_error(error)
         return cls(f"{info.name}: {info.message}", f"\n{info.stack}")
 
 
-CANCELED = Failure("Canceled: The hook was canceled, or awaited a task or future that was canceled.")
-SCOPE_CANCELED = Failure("Canceled: A task group or cancel scope that on_start() entered was canceled.")
+CANCELED = InstanceError("Canceled: The hook was canceled, or awaited a task or future that was canceled.")
+SCOPE_CANCELED = InstanceError("Canceled: A task group or cancel scope that on_start() entered was canceled.")
 
 
 class Instance(Protocol):
@@ -74,15 +74,15 @@ class Instance(Protocol):
         """The reason that the instance is known to be unusable between runs, if any."""
         ...
 
-    def start(self) -> asyncio.Future[Failure | None]:
+    def start(self) -> asyncio.Future[InstanceError | None]:
         """Call `on_start`."""
         ...
 
-    def check(self) -> asyncio.Future[Failure | bool]:
+    def check(self) -> asyncio.Future[InstanceError | bool]:
         """Call `is_alive`."""
         ...
 
-    def stop(self) -> asyncio.Future[Failure | None]:
+    def stop(self) -> asyncio.Future[InstanceError | None]:
         """Interrupt `on_start` or `is_alive`, and call `on_stop` if `on_start` has returned.
 
         If the instance has crashed, the result is the cause.
@@ -111,8 +111,8 @@ class LocalInstance:
         self.actor = actor
         self.thread = thread
         self.crashed: asyncio.Future[None] = loop.create_future()
-        self._started: asyncio.Future[Failure | None] = loop.create_future()
-        self._checks: asyncio.Queue[asyncio.Future[Failure | bool] | None] = asyncio.Queue()
+        self._started: asyncio.Future[InstanceError | None] = loop.create_future()
+        self._checks: asyncio.Queue[asyncio.Future[InstanceError | bool] | None] = asyncio.Queue()
         """The outcome of each requested check, followed by `None` to stop."""
         self._thread_variables: Context | None = None
         self._is_interruptible = False
@@ -132,18 +132,18 @@ class LocalInstance:
             return RestartReason.INTERRUPTED
         return None
 
-    def start(self) -> asyncio.Future[Failure | None]:
+    def start(self) -> asyncio.Future[InstanceError | None]:
         self._task = start_task(self._live(), name=f"hooks of {type(self.actor).__name__}")
         self._task.add_done_callback(lambda _task: self._started.cancel())  # It can be canceled before its first step.
         self._interruption = Cancellation(self._task)
         return self._started
 
-    def check(self) -> asyncio.Future[Failure | bool]:
-        outcome: asyncio.Future[Failure | bool] = asyncio.get_running_loop().create_future()
+    def check(self) -> asyncio.Future[InstanceError | bool]:
+        outcome: asyncio.Future[InstanceError | bool] = asyncio.get_running_loop().create_future()
         self._checks.put_nowait(outcome)
         return outcome
 
-    def stop(self) -> asyncio.Future[Failure | None]:
+    def stop(self) -> asyncio.Future[InstanceError | None]:
         self._is_stopping = True
         self._checks.put_nowait(None)
         if self._is_interruptible:
@@ -155,7 +155,7 @@ class LocalInstance:
         self._checks.put_nowait(None)
         self._task.cancel()
 
-    async def _live(self) -> Failure | None:
+    async def _live(self) -> InstanceError | None:
         failure = await self._call_with_hooks(self._start)
         self._started.set_result(failure)
         if failure is not None:
@@ -203,7 +203,7 @@ class LocalInstance:
         finally:
             self._is_interruptible = False
 
-    async def _call_with_hooks(self, work: Callable[[], Awaitable[Any]]) -> Failure | None:
+    async def _call_with_hooks(self, work: Callable[[], Awaitable[Any]]) -> InstanceError | None:
         _, error = await capture_result(partial(call_with_hooks, work))
         return _describe(error)
 
@@ -252,9 +252,9 @@ def _is_plain(hook: Callable[[], Any]) -> bool:
     return not is_async(hook) and not is_async(inspect.unwrap(hook))
 
 
-def _describe(error: BaseException | None) -> Failure | None:
+def _describe(error: BaseException | None) -> InstanceError | None:
     if error is None:
         return None
     if isinstance(error, asyncio.CancelledError):
         return CANCELED
-    return Failure.from_error(error)
+    return InstanceError.from_error(error)

@@ -17,7 +17,7 @@ from typing import Any
 
 from anyio import CapacityLimiter
 
-from actorjobs._engine.instance import Failure
+from actorjobs._engine.instance import InstanceError
 from actorjobs._engine.invoke import run_in_thread
 from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.actor import Actor
@@ -72,7 +72,7 @@ async def _roll_back(connection: Any, thread: SerialExecutor | None) -> None:
         else:
             await _roll_back_in_thread(connection, thread)
     except Exception as error:
-        logger.warning("Failed to roll back an actor's connection: %s", Failure.from_error(error).summary)
+        logger.warning("Failed to roll back an actor's connection: %s", InstanceError.from_error(error).summary)
 
 
 async def _roll_back_in_thread(connection: Any, thread: SerialExecutor | None) -> None:

@@ -44,7 +44,7 @@ from typing import TypeVar
 from actorjobs._codec import clip
 from actorjobs._engine.attempt import Slot
 from actorjobs._engine.fetcher import Load
-from actorjobs._engine.instance import CANCELED, Failure, Instance, InstanceFactory
+from actorjobs._engine.instance import CANCELED, Instance, InstanceError, InstanceFactory
 from actorjobs._engine.mailbox import Mailbox, WaitingClaim
 from actorjobs._model.actors import RestartReason
 from actorjobs._model.claims import Claim
@@ -82,8 +82,8 @@ do not reduce the load on the server.
 """
 
 RESTART_LOOP = "Handlers keep raising RestartActor, so each restart is delayed."
-EARLY_CRASH = Failure("The actor crashed right after on_start() returned.")
-NOT_ALIVE = Failure("is_alive() returned a false value right after on_start() returned.")
+EARLY_CRASH = InstanceError("The actor crashed right after on_start() returned.")
+NOT_ALIVE = InstanceError("is_alive() returned a false value right after on_start() returned.")
 
 
 class Restarts:
@@ -258,7 +258,7 @@ class PoolActor:
         except asyncio.CancelledError:
             raise
         except BaseException as error:  # A call to `exit()` in the constructor must not stop the worker.
-            self._record_failed_start(Failure.from_error(error))
+            self._record_failed_start(InstanceError.from_error(error))
             return None
 
     async def _start(self, instance: Instance) -> bool:
@@ -275,7 +275,7 @@ class PoolActor:
             self._record_failed_start(result or NOT_ALIVE)
         return result is True
 
-    def _record_failed_start(self, failure: Failure) -> None:
+    def _record_failed_start(self, failure: InstanceError) -> None:
         self.failed_starts += 1
         self.restarts.counts[RestartReason.START_FAILED] += 1
         self.restarts.record_error(failure.summary)
@@ -347,7 +347,7 @@ class PoolActor:
         self.phase = Phase.CHECKING
         result = await self._wait(instance.check(), "is_alive", IS_ALIVE_TIMEOUT)
         self.phase = Phase.READY
-        if isinstance(result, Failure):
+        if isinstance(result, InstanceError):
             self._report(logging.WARNING, f"{self.restarts.kind}.is_alive() failed", result)
         elif not result:  # This is also how an actor asks to be recycled, so it is not an error.
             logger.info("Actor %s: %s.is_alive() returned a false value", self.name, self.restarts.kind)
@@ -373,15 +373,17 @@ class PoolActor:
         if failure is not None:
             self._report(logging.ERROR, event, failure)
 
-    async def _wait(self, call: asyncio.Future[T], hook: str, seconds: float | None, advice: str = "") -> T | Failure:
+    async def _wait(
+        self, call: asyncio.Future[T], hook: str, seconds: float | None, advice: str = ""
+    ) -> T | InstanceError:
         """Return the outcome of a hook, or a failure if it takes longer than `seconds`."""
         await asyncio.wait({call}, timeout=seconds)
         if not call.done():
             expected = f"Expected {self.restarts.kind}.{hook}() to finish within {seconds:g} s"
-            return Failure(f"TimeoutError: {expected}, but it was still running.{advice}")
+            return InstanceError(f"TimeoutError: {expected}, but it was still running.{advice}")
         return CANCELED if call.cancelled() else call.result()
 
-    def _report(self, level: int, event: str, failure: Failure) -> None:
+    def _report(self, level: int, event: str, failure: InstanceError) -> None:
         logger.log(level, "Actor %s: %s: %s%s", self.name, event, failure.summary, failure.stack)
         self.restarts.record_error(f"{event}: {failure.summary}")
 

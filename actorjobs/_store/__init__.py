@@ -24,7 +24,7 @@ Every operation follows these rules:
   through the key's index deadlocks with claims and settlements.
 - Read encrypted columns with `StoreContext.fetch_all`. Only claims bypass it, for
   speed, and `Attempts.claim_due` decrypts the claimed rows.
-- Use `engine/fresh_reads.py` for any read that decides to repeat work.
+- Use `execution/fresh_reads.py` for any read that decides to repeat work.
 - Convert IDs and trace context in raw SQL. They are strings above the store and binary
   in the database, and SQLite and MySQL silently find no match between bytes and text.
   In SQLAlchemy expressions, the types in `schema/columns.py` convert them. To compare

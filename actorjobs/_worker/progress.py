@@ -11,7 +11,7 @@ from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import Outcome
-from actorjobs._store.engine.attempts import ProgressUpdate
+from actorjobs._store.execution.attempts import ProgressUpdate
 from actorjobs._support.clock import Clock
 from actorjobs.errors import ActorJobsError
 

@@ -16,8 +16,8 @@ from actorjobs._engine.dispatch import DispatchPipeline, DispatchWait
 from actorjobs._engine.dispatch_deadline import TICK_SECONDS, DispatchDeadline
 from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._model.run import Accepted, Envelope, ReceivedEnvelope, new_traceparent
-from actorjobs._store.engine.dispatches import OnSend
-from actorjobs._store.engine.insert_progress import InsertProgress
+from actorjobs._store.execution.dispatches import OnSend
+from actorjobs._store.execution.insert_progress import InsertProgress
 from actorjobs._store.sql.new_rows import envelopes_to_rows
 from actorjobs.errors import StorePermissionDenied, ValueRejected
 from tests.store.conformance.support import envelope

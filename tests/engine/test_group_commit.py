@@ -18,7 +18,7 @@ from actorjobs._engine.group_commit import GroupCommit, GroupCommitWriter, Group
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, Outcome, ReceivedEnvelope, RunState
-from actorjobs._store.engine.dispatches import Notified
+from actorjobs._store.execution.dispatches import Notified
 from actorjobs._store.sql.database import LockTimeout, RowLocked
 from actorjobs.errors import NoRuntime, ValueRejected
 from tests.store.conformance.support import OWNER, QUEUE, build_settlement, envelope, row_to_claim

@@ -12,7 +12,7 @@ from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs._engine.events import Events
-from actorjobs._store.engine.attempts import Attempts
+from actorjobs._store.execution.attempts import Attempts
 from actorjobs._store.failure_callbacks import FailureCallbackHook
 
 

@@ -16,7 +16,7 @@ from actorjobs._engine import dispatch_deadline
 from actorjobs._runtime.internals import get_store
 from actorjobs._store.backends.sqlite import database as sqlite
 from actorjobs._store.backends.sqlite.dialect import SqliteDialect
-from actorjobs._store.engine import insert_progress
+from actorjobs._store.execution import insert_progress
 from tests.conftest import MakeRuntime
 from tests.store.databases import lock_runs_table
 from tests.support.rabbitmq.proxy import Proxy

@@ -17,7 +17,7 @@ from starlette.applications import Starlette
 import actorjobs as aj
 from actorjobs._engine.observers import Observers
 from actorjobs._runtime.internals import get_session
-from actorjobs._store.engine.workers import Workers
+from actorjobs._store.execution.workers import Workers
 from actorjobs.integrations.starlette import lifespan
 from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime

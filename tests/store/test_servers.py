@@ -22,7 +22,7 @@ from sqlalchemy.orm import Session
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Claim
 from actorjobs._model.run import Accepted, Outcome, RunState
-from actorjobs._store.engine import dispatches
+from actorjobs._store.execution import dispatches
 from actorjobs._store.schema.tables import HEAD, VERSION_TABLE, runs
 from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import SystemClock

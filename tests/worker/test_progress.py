@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import text
 
 import actorjobs as aj
-from actorjobs._store.engine.attempts import Attempts, ProgressUpdate
+from actorjobs._store.execution.attempts import Attempts, ProgressUpdate
 from actorjobs._worker import progress
 from actorjobs._worker.progress import COALESCE_SECONDS, UNCOALESCED_REPORTS
 from tests.conftest import MakeRuntime

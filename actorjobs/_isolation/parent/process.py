@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from actorjobs._compat.processes import get_interpreter_flags
-from actorjobs._engine.instance import Failure
+from actorjobs._engine.instance import InstanceError
 from actorjobs._isolation import messages
 from actorjobs._isolation.child.pipe import DISCONNECTED
 from actorjobs._isolation.logs import replay_record
@@ -110,7 +110,7 @@ class ChildProcess:
         self._loop = asyncio.get_running_loop()
         self._started: asyncio.Future[ProcessDied | None] = self._loop.create_future()
         self._result: asyncio.Future[AttemptResult | None] = self._loop.create_future()
-        self._hook_outcomes: dict[str, asyncio.Future[Failure | bool | None]] = {}
+        self._hook_outcomes: dict[str, asyncio.Future[InstanceError | bool | None]] = {}
         self.crashed: asyncio.Future[None] = self._loop.create_future()
         """A future that is resolved if the child exits without being killed, or its actor crashes."""
         self._handler: RequestHandler | None = None
@@ -177,16 +177,16 @@ class ChildProcess:
     def when_started(self, call: Callable[[], None]) -> None:
         self._started.add_done_callback(lambda _future: call())
 
-    async def call_hook(self, hook: str, **params: Any) -> Failure | bool | None:
+    async def call_hook(self, hook: str, **params: Any) -> InstanceError | bool | None:
         """Call a hook of the child's actor, and return its outcome or the child's exit."""
-        outcome: asyncio.Future[Failure | bool | None] = self._loop.create_future()
+        outcome: asyncio.Future[InstanceError | bool | None] = self._loop.create_future()
         self._hook_outcomes[hook] = outcome
         self._send({"kind": "hook", "hook": hook, **params})
         futures: tuple[asyncio.Future[Any], ...] = (outcome, self.exited)
         await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         if outcome.done():
             return outcome.result()
-        return Failure(f"ProcessDied: The child process {self._describe_exit()}.")
+        return InstanceError(f"ProcessDied: The child process {self._describe_exit()}.")
 
     async def perform(
         self,
@@ -300,7 +300,9 @@ class ChildProcess:
                         self.kill()
                     self._result.set_result(decode_result_message(message))
                 case "hook":
-                    outcome = Failure(*map(str, message["failure"])) if "failure" in message else message["result"]
+                    outcome = (
+                        InstanceError(*map(str, message["failure"])) if "failure" in message else message["result"]
+                    )
                     self._hook_outcomes.pop(message["hook"]).set_result(outcome)
                 case "actor_crashed":
                     self._record_crash()

@@ -78,7 +78,7 @@ class Branch:
         )
 
 
-class Failure(NamedTuple):
+class FailedTry(NamedTuple):
     """A failed try that no attempt has reported yet."""
 
     error: BaseException
@@ -95,7 +95,7 @@ class Blocker:
     """Whether a message or another run can unblock the branch."""
     is_drained: bool = False
     """Whether the branch has a step that only the shutdown keeps from starting."""
-    failure: Failure | None = None
+    failure: FailedTry | None = None
     woken: asyncio.Future[None] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
 

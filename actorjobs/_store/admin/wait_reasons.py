@@ -13,7 +13,7 @@ from sqlalchemy import Connection, case, func, select
 from actorjobs._jobs.limits.partition_key import PartitionKey, limit_key, limit_name, limit_value
 from actorjobs._model.wait_graph import WaitGraph
 from actorjobs._store.context import StoreContext
-from actorjobs._store.engine.workers import load_active_metadata
+from actorjobs._store.execution.workers import load_active_metadata
 from actorjobs._store.limits.overrides import compute_usage, load_overrides
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.reports import LimitUsage

@@ -41,7 +41,7 @@ from actorjobs._store.durable.inbox import PENDING, REJECTED, adopt_messages
 from actorjobs._store.durable.rows import StepRow, WaitRow
 from actorjobs._store.durable.waits import WaitGroup, find_deadlocks, unregister
 from actorjobs._store.durable.wakeups import SUSPENDED_STATES, find_ready_waits, find_wake_delays, wake_later
-from actorjobs._store.engine.fresh_reads import read_claimed, read_fresh
+from actorjobs._store.execution.fresh_reads import read_claimed, read_fresh
 from actorjobs._store.run_locks import is_owned, lock_runs
 from actorjobs._store.schema.bulk import (
     MAX_LIST_SIZE,

@@ -21,7 +21,7 @@ from actorjobs._jobs.limits.partitions import Partitions
 from actorjobs._jobs.options.limits import MAX_PERIOD, Rule, rule_from_json, rule_to_json
 from actorjobs._model.run import new_id
 from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
-from actorjobs._store.engine.workers import load_active_metadata
+from actorjobs._store.execution.workers import load_active_metadata
 from actorjobs._store.limits.budgets import Demand, measure_demand
 from actorjobs._store.limits.keys import LAST_RESUME_KEY, KeyLocks, KeyRow, KeysLocked, LockedKeys, load_limiters
 from actorjobs._store.limits.limiter import Limiter

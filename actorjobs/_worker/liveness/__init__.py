@@ -10,5 +10,5 @@ This package gathers the facts, and pure functions in `_model/` make every decis
 - `poison.is_charged` and `poison.delay_after_loss` decide when a lost run starts again,
   if at all. `_worker/maintenance/rescue.py` and `_model/lifecycle.py` apply them.
 
-Heartbeats also elect the leaders, in `Workers.heartbeat` (`_store/engine/workers.py`).
+Heartbeats also elect the leaders, in `Workers.heartbeat` (`_store/execution/workers.py`).
 """

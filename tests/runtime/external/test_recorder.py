@@ -19,7 +19,7 @@ from actorjobs._brokers.rabbitmq.consumer import QueueConsumer
 from actorjobs._brokers.rabbitmq.notifier import RabbitNotifier
 from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._runtime.external import recorder
-from actorjobs._store.engine.dispatches import Dispatches
+from actorjobs._store.execution.dispatches import Dispatches
 from tests.brokers.pools import notifier_of, wait
 from tests.runtime.external.support import Broker, get_headers, wait_until_finished, wait_until_recorded
 from tests.store.databases import lock_runs_table

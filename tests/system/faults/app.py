@@ -26,8 +26,8 @@ from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq.notifications import Publisher
-from actorjobs._store.engine.attempts import Attempts
-from actorjobs._store.engine.dispatches import Dispatches
+from actorjobs._store.execution.attempts import Attempts
+from actorjobs._store.execution.dispatches import Dispatches
 from actorjobs._support.clock import SystemClock
 
 WALL = time.time

@@ -10,7 +10,7 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._model.lease import LockState
-from actorjobs._store.engine.workers import MAX_LEADERS
+from actorjobs._store.execution.workers import MAX_LEADERS
 from actorjobs._store.reports import WorkerInfo
 from actorjobs._store.store import Store
 from actorjobs._worker.liveness.detector import FailureDetector, has_silent_workers

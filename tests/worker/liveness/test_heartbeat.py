@@ -16,7 +16,7 @@ import pytest
 import actorjobs as aj
 from actorjobs._model.lease import LeaseTiming, LockState
 from actorjobs._model.run import new_id
-from actorjobs._store.engine.workers import Workers
+from actorjobs._store.execution.workers import Workers
 from actorjobs._store.store import Store, open_store
 from actorjobs._tasks import run_in_new_loop
 from actorjobs._worker.liveness import heartbeat, log_relay, loop_monitor

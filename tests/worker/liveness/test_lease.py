@@ -13,7 +13,7 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._model.lease import LockState, Phase
-from actorjobs._store.engine.workers import MAX_LEADERS
+from actorjobs._store.execution.workers import MAX_LEADERS
 from actorjobs._store.store import Store
 from actorjobs._worker.liveness.heartbeat import VirtualHeartbeat
 from actorjobs._worker.liveness.lease import Lease, Write

@@ -22,7 +22,7 @@ import actorjobs as aj
 from actorjobs._model.claims import ClaimRequest
 from actorjobs._model.lease import LeaseTiming, LockState
 from actorjobs._model.run import RunState
-from actorjobs._store.engine.workers import Workers
+from actorjobs._store.execution.workers import Workers
 from actorjobs._store.reports import WorkerInfo
 from actorjobs._store.store import Store, open_store
 from actorjobs._worker.liveness import loop_monitor

@@ -9,8 +9,8 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._cli.worker.forking import ChildPipe
-from actorjobs._store.engine.attempts import Attempts
-from actorjobs._store.engine.dispatches import Dispatches
+from actorjobs._store.execution.attempts import Attempts
+from actorjobs._store.execution.dispatches import Dispatches
 from actorjobs._worker.liveness.lease import Lease
 from actorjobs._worker.maintenance import rescue
 from tests.conftest import MakeRuntime

@@ -11,7 +11,7 @@ import actorjobs as aj
 from actorjobs._engine.pool import Pool
 from actorjobs._model.actors import ActorStatus
 from actorjobs._model.lease import LeaseTiming
-from actorjobs._store.engine.workers import Workers
+from actorjobs._store.execution.workers import Workers
 from actorjobs._store.records import WorkerMetadata
 from tests.conftest import MakeRuntime
 

@@ -28,7 +28,7 @@ from actorjobs._store.backends.sqlite import database as sqlite
 from actorjobs._store.backends.sqlite import dialect as sqlite_dialect
 from actorjobs._store.backends.sqlite.database import SqliteDatabase
 from actorjobs._store.durable.inbox import Message
-from actorjobs._store.engine import dispatches
+from actorjobs._store.execution import dispatches
 from actorjobs._store.schema.tables import VERSION_TABLE, metadata
 from actorjobs._store.store import Store, open_store
 from actorjobs._support.clock import SystemClock

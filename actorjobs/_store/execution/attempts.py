@@ -15,8 +15,8 @@ from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, Fence, Set
 from actorjobs._model.run import Outcome, RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreContext, fence_conditions, quarantine
-from actorjobs._store.engine.extensions import Claimer, SettleHook
-from actorjobs._store.engine.fresh_reads import read_claimed
+from actorjobs._store.execution.extensions import Claimer, SettleHook
+from actorjobs._store.execution.fresh_reads import read_claimed
 from actorjobs._store.schema.columns import Values, among
 from actorjobs._store.schema.connections import LookupConnection, TextConnection
 from actorjobs._store.schema.tables import RUNNING_SQL, as_indexed, attempts, runs, workers

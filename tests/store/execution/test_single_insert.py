@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 import actorjobs as aj
 from actorjobs._model.run import Accepted, Envelope, new_traceparent
-from actorjobs._store.engine import dispatches
+from actorjobs._store.execution import dispatches
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.store import Store

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
-from tests.store.engine.test_single_insert import recording
+from tests.store.execution.test_single_insert import recording
 
 
 @aj.job("unique-insert:sync")

@@ -9,8 +9,8 @@ import pytest
 
 from actorjobs._model.run import Accepted
 from actorjobs._store.backends.sqlite.dialect import SqliteDialect
-from actorjobs._store.engine import dispatches
-from actorjobs._store.engine.dispatches import Notified
+from actorjobs._store.execution import dispatches
+from actorjobs._store.execution.dispatches import Notified
 from actorjobs._store.sql.database import LockTimeout
 from actorjobs._store.store import Store
 from actorjobs.errors import IdempotencyConflict, InvalidOption, StorePermissionDenied, StoreUnavailable

@@ -26,8 +26,8 @@ from actorjobs._model.run import Accepted, Envelope, RunState, has_exclusive_key
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.commit_hooks import is_commit_observed
 from actorjobs._store.context import StoreContext, delete_runs
-from actorjobs._store.engine.extensions import AdmissionPolicy, AdmissionResult
-from actorjobs._store.engine.insert_progress import InsertProgress
+from actorjobs._store.execution.extensions import AdmissionPolicy, AdmissionResult
+from actorjobs._store.execution.insert_progress import InsertProgress
 from actorjobs._store.relay import build_relay_requests
 from actorjobs._store.schema.connections import LookupConnection, TextConnection
 from actorjobs._store.schema.tables import runs

@@ -7,7 +7,7 @@ from typing import Any
 
 from sqlalchemy.dialects import postgresql
 
-from actorjobs._store.engine.fresh_reads import read_claimed
+from actorjobs._store.execution.fresh_reads import read_claimed
 from actorjobs._store.schema.columns import Values
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.run_types import RunStatus
