@@ -245,9 +245,6 @@ def _read_secret(variable: str, path: str) -> str:
     Errors omit both the path and the contents, because the variable may have been set
     to the secret itself by mistake.
 
-    Returns:
-        The secret.
-
     Raises:
         InvalidOption: The file is unreadable, is too long, or does not have exactly one
             line.
@@ -296,9 +293,6 @@ def load_settings(**overrides: Any) -> Settings:
     Args:
         **overrides: Values for `Settings` fields, which take precedence over all other
             sources. A value of `None` is ignored.
-
-    Returns:
-        The effective settings.
 
     Raises:
         InvalidOption: A value is invalid, `pyproject.toml` is malformed or has an

@@ -199,9 +199,6 @@ def build_plan(options: BulkOptions, *, possible: Collection[RunState], default:
     `possible` contains the states that the operation applies to. `default` contains the
     states to select if the caller gives none.
 
-    Returns:
-        The plan for `run` to execute.
-
     Raises:
         InvalidOption: An option is invalid, a state is not in `possible`, or there is
             no criterion and `everything` is not `True`.
@@ -379,9 +376,6 @@ class Bulk:
         Two audit entries are written. The first precedes any change, because the
         process may die. The second records the number of changed runs. `override` is
         appended to their target. Each group also gets a detail entry that names its runs.
-
-        Returns:
-            The result of the operation.
 
         Raises:
             PolicyDenied: The policy does not allow listing these runs.

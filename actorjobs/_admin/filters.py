@@ -207,9 +207,6 @@ def parse_time(option: str, value: str, *, future: bool = False, zone: tzinfo | 
     `zone` is the time zone of the page on which the text was typed. Without it, days
     start at midnight UTC, and a time of day needs its own offset.
 
-    Returns:
-        A timezone-aware datetime.
-
     Raises:
         InvalidOption: The text has none of these forms, or is not one instant in `zone`.
     """

@@ -92,9 +92,6 @@ class MessageSender:
 
         Pass `run` if the caller has dispatched the run but not yet committed it.
 
-        Returns:
-            The message, ready to be stored.
-
         Raises:
             InvalidOption: The job is not durable, or does not declare the message.
         """

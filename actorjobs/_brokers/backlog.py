@@ -18,9 +18,6 @@ async def fetch_backlog(store: Store, broker: Notifier, declared: Iterable[str] 
     """Count each queue's runs by state, and estimate its unrecorded jobs.
 
     `declared` names queues that the store may not know, because no worker has started.
-
-    Returns:
-        The counts by queue.
     """
     backlog = await store.queues.backlog()
     queues = dict(backlog.queues)

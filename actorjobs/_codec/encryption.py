@@ -119,9 +119,6 @@ class Keys:
                 value.
             readable: The text of a JSON object whose fields are stored as plaintext
                 alongside the ciphertext.
-
-        Returns:
-            The JSON text to store.
         """
         if self._uses_left <= 0:
             self._header = next(iter(self._secrets)) + os.urandom(_HEADER_BYTES - _ID_BYTES)

@@ -185,9 +185,6 @@ def _normalize(expression: object) -> str:
 def load_zone(zone: object) -> ZoneInfo:
     """Load a time zone by its IANA name, or by the name of a `ZoneInfo` or `datetime.UTC`.
 
-    Returns:
-        The time zone.
-
     Raises:
         InvalidOption: The zone is not available on this host.
     """

@@ -184,9 +184,6 @@ def plan(
     `is_active` means that the previous run has not finished. `was_held` means that
     `first` was on time but had to wait for the previous run. `is_expired` returns
     whether a tick's run would already have expired.
-
-    Returns:
-        The plan for these ticks.
     """
     due, next_at, total = due_ticks(timing, first, now)
     # Only `overlap="queue"` holds ticks. With any other policy, `next_at` must have been moved back manually.

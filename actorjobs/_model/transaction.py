@@ -65,9 +65,6 @@ def get_driver(tx: Any) -> Driver | None:
 def check_transaction(value: Any, name: str = "tx") -> Transaction:
     """Check the type of a transaction, which may be used later or in another scope.
 
-    Returns:
-        The value.
-
     Raises:
         InvalidOption: The value is not a `Transaction`.
     """

@@ -107,9 +107,6 @@ def get_destination(settings: Settings) -> Destination:
 def open_notifier(settings: Settings, *, store: Store, clock: Clock, random: Random) -> Notifier:
     """Create the notifier for the configured broker, without connecting.
 
-    Returns:
-        The notifier.
-
     Raises:
         InvalidOption: The broker URL is invalid.
     """
@@ -125,9 +122,6 @@ def open_notifier(settings: Settings, *, store: Store, clock: Clock, random: Ran
 
 def new_job_publisher(settings: Settings) -> JobPublisher:
     """Create a producer's publisher, without connecting.
-
-    Returns:
-        The publisher.
 
     Raises:
         InvalidOption: The broker URL is missing or invalid.

@@ -1078,9 +1078,6 @@ def embed_worker(runtime: Runtime) -> AbstractAsyncContextManager[None]:
 
     During an outage, the worker starts once the store is available. Either way, handlers
     inherit the context variables of the code that enters this block.
-
-    Returns:
-        The block's context manager.
     """
     return runtime._embed_worker()  # pyright: ignore[reportPrivateUsage]
 

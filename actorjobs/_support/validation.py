@@ -57,9 +57,6 @@ def check_integer(value: object, name: str, *, low: int, high: int, hint: str = 
 
     `hint` is a full sentence to append to the error message.
 
-    Returns:
-        The validated integer.
-
     Raises:
         InvalidOption: The value is not an integer within the bounds.
     """

@@ -129,9 +129,6 @@ class Dependencies:
 
         Args:
             parameter: The parameter.
-
-        Returns:
-            `True` if FastAPI resolves it.
         """
         return any(isinstance(marker, params.Depends) for marker in get_markers(parameter))
 

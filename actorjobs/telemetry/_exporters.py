@@ -80,9 +80,6 @@ def build_http_url(signal: str) -> str:
     The SDK appends the signal's path to the general endpoint even if that has one, and
     never to the signal's own endpoint. Either would make a copied URL fail with a 404.
 
-    Returns:
-        The complete URL.
-
     Raises:
         ValueError: The endpoint has no scheme.
     """

@@ -89,9 +89,6 @@ def safe_redirect_path(request: Request, path: str | None) -> str | None:
 async def read_body(request: Request, limit: int = MAX_BODY_BYTES) -> bytes:
     """Read the request body.
 
-    Returns:
-        The complete body.
-
     Raises:
         TooLarge: The declared or actual size exceeds `limit` bytes.
     """
@@ -130,9 +127,6 @@ async def read_form(request: Request) -> Mapping[str, Sequence[str]]:
 def parse_int(text: str) -> int:
     """Parse a non-negative integer from a form or a URL.
 
-    Returns:
-        The integer.
-
     Raises:
         InvalidOption: The text is not such an integer, or is too long.
     """
@@ -145,9 +139,6 @@ def parse_int(text: str) -> int:
 
 def parse_seconds(text: str) -> float:
     """Parse a non-negative number of seconds from a form.
-
-    Returns:
-        The number of seconds.
 
     Raises:
         InvalidOption: The text is not such a number.

@@ -52,9 +52,6 @@ class Source:
     def evaluate(self, node: ast.expr) -> Any:
         """Evaluate an expression in the function's scope.
 
-        Returns:
-            The value of the expression.
-
         Raises:
             LookupError: The expression contains a call or a local name.
         """

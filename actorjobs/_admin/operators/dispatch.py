@@ -55,9 +55,6 @@ class AuditedDispatcher:
 
         Dispatches from application code are not audited.
 
-        Returns:
-            A handle for each run.
-
         Raises:
             DuplicateRun: Another run holds the unique key.
             IdempotencyConflict: The idempotency key was used with a different payload.

@@ -67,9 +67,6 @@ def find_message_codec(definition: Definition | None, name: str) -> codec.TypeCo
 def keep_digits(value: Any, shape: Shape, path: Path = ()) -> Any:
     """Replace each fraction with a string if it is declared as a `Decimal`, and otherwise with a float.
 
-    Returns:
-        The JSON value.
-
     Raises:
         EntryInvalid: A float would round a number that may be a `Decimal`, or must be an integer.
     """

@@ -23,9 +23,6 @@ _UNMATCHED: Final = (
 def restore_secrets(edited: Any, shown: Any, original: Any) -> Any:
     """Replace each mask in `edited` with its secret. `shown` is the redacted form of `original`.
 
-    Returns:
-        The edited value with its secrets.
-
     Raises:
         PayloadInvalid: A mask cannot be matched to its secret with certainty, or the
             value cannot be stored.

@@ -111,9 +111,6 @@ def open_payload_file(
         lists: Whether a payload can be a list.
         skip_invalid: Whether to continue after a line that is too long.
 
-    Yields:
-        The validated file.
-
     Raises:
         InvalidOption: The file cannot be read or copied.
         PayloadInvalid: The file is not UTF-8, or is a JSON array.

@@ -48,9 +48,6 @@ def read_signature(function: Any, local_names: Mapping[str, Any], *, chunked: bo
     `local_names` is the scope that defines the function, for resolving annotations. If
     `chunked` is true, the payload and result types are those of one run.
 
-    Returns:
-        The validated signature.
-
     Raises:
         InvalidOption: The function cannot be a handler.
     """

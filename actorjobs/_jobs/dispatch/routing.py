@@ -177,9 +177,6 @@ def with_step_key(envelope: Envelope) -> Envelope:
 
     Every dispatcher calls this before any I/O.
 
-    Returns:
-        The envelope to dispatch.
-
     Raises:
         NotDurable: The caller is a durable handler that is between steps.
     """
@@ -223,9 +220,6 @@ def dispatching_in(trace: Mapping[str, str]) -> AbstractContextManager[None]:
     """Set the `traceparent`, `tracestate`, and `baggage` of dispatches in the block.
 
     Dispatches from a handler use the handler's trace instead.
-
-    Returns:
-        The block's context manager.
     """
     return _trace.bind(trace)
 

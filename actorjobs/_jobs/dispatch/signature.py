@@ -142,9 +142,6 @@ class JobSignature:
         Args:
             json_value: The result as a JSON value.
 
-        Returns:
-            The typed result.
-
         Raises:
             ResultInvalid: The value no longer matches the result type.
         """

@@ -135,9 +135,6 @@ class Unique:
         Args:
             data: The output of `to_json`.
 
-        Returns:
-            The rule.
-
         Raises:
             InvalidOption: `data` is not a valid serialized rule.
         """

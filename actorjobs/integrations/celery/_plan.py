@@ -176,9 +176,6 @@ def _build_envelope(
 
     A job that takes a model gets its fields from `kwargs` or from a single dict.
 
-    Returns:
-        The envelope.
-
     Raises:
         PayloadInvalid: The job takes a model, but the call passes other arguments.
     """

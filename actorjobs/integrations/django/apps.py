@@ -63,9 +63,6 @@ def _import_urlconf() -> None:
 def _runtime() -> Dispatcher:
     """Import the runtime.
 
-    Returns:
-        The runtime that the settings refer to.
-
     Raises:
         InvalidOption: `settings.ACTORJOBS` is invalid.
     """
