@@ -618,12 +618,14 @@ def list_session_processes() -> dict[int, int]:
     """Return the parent ID of each live process in this session. This requires Linux."""
     parents: dict[int, int] = {}
     if sys.platform == "linux":
-        own_session = os.getsid(0)
-        for path in Path("/proc").glob("[0-9]*/stat"):
-            with suppress(OSError):  # The process has just exited.
-                state, parent, _group, session = path.read_bytes().rpartition(b")")[2].split()[:4]
-                if int(session) == own_session and state not in b"ZX":
-                    parents[int(path.parent.name)] = int(parent)
+        import psutil  # Only a worker that owns its process needs it.
+
+        for pid in psutil.pids():
+            with suppress(OSError, psutil.Error):  # The process has just exited.
+                if os.getsid(pid) == os.getsid(0):
+                    process = psutil.Process(pid)
+                    if process.status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD):
+                        parents[pid] = process.ppid()
     return parents
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import errno
-import mmap
-import os
+from collections.abc import Callable
 from typing import Final
+
+import psutil
 
 from actorjobs import _codec as codec
 from actorjobs._support import platform
@@ -71,23 +72,20 @@ def is_resource_error(error: BaseException) -> bool:
 
 def resident_memory(pid: int) -> int:
     """Return a process's resident memory in bytes, or 0 if it cannot be read."""
-    return _read_pages(str(pid), 1) * mmap.PAGESIZE
+    return _read_usage(lambda: psutil.Process(pid).memory_info().rss)
 
 
 def _read_data_size() -> int:
-    return _read_pages("self", 5) * mmap.PAGESIZE
-
-
-def _read_pages(process: str, field: int) -> int:
-    try:
-        with open(f"/proc/{process}/statm", encoding="ascii") as file:
-            return int(file.read().split()[field])
-    except OSError:
-        return 0
+    return _read_usage(lambda: psutil.Process().memory_info().data)
 
 
 def _count_open_files() -> int:
+    return _read_usage(lambda: psutil.Process().num_fds())
+
+
+def _read_usage(read: Callable[[], int]) -> int:
+    """Return 0 if the process has exited, no descriptor is free, or the platform lacks the figure."""
     try:
-        return len(os.listdir("/proc/self/fd"))
-    except OSError:  # Listing the directory also fails if no descriptor is free.
+        return read()
+    except (psutil.Error, OSError, AttributeError):
         return 0
