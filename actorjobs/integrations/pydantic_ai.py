@@ -52,7 +52,6 @@ _T = TypeVar("_T")
 _MAX_NAME_LENGTH = 120  # The rest of a step's name is left for `ctx.scope`.
 _MAX_RETRY_AFTER_SECONDS = 3600
 _TOOL_STEP = re.compile(r"tool\.(\d+):")
-_LEGACY_STEP = re.compile(r"model\.request[._]|(function_toolset|dynamic_toolset|mcp_server)__.*\.call_tool")
 
 
 class Durability(durable_exec.BaseDurabilityCapability[Any]):
@@ -241,16 +240,10 @@ class _AgentRun:
     """The recorded tool calls that the agent has yet to replay, by request number."""
 
     def load(self, agent: str) -> None:
-        """Find the agent's recorded tool calls, and reject names that it would not replay."""
+        """Find the agent's recorded tool calls."""
         journal = get_journal(self.ctx)
         prefix = qualify(self.ctx, f"{agent}__")
         for name in (name for name in journal.entries if name.startswith(prefix)):
-            if _LEGACY_STEP.match(name, len(prefix)):
-                journal.gate.reject(
-                    f"Step {name!r} has a name that the agent does not recognize, so the agent would repeat it. "
-                    "Finish the run with the code that started it. If its tool calls are safe to repeat, you can "
-                    "instead dispatch the job with a new idempotency key."
-                )
             if (match := _TOOL_STEP.match(name, len(prefix))) and journal.entries[name].state == StepState.DONE:
                 self.unreached[int(match[1])].add(name)
 

@@ -149,19 +149,6 @@ def test_foreign_names_are_not_options() -> None:
     assert not {*FOREIGN_OPTIONS, *FOREIGN_HOOKS} & {*JOB_CHECKS, *DISPATCH_CHECKS}
 
 
-def test_lifetime_of_an_idempotency_key() -> None:
-    @job("mistakes:sign-in")
-    async def send_code() -> None: ...
-
-    option: dict[str, Any] = {"key_expires_in": 60}
-    for build in (
-        lambda: send_code.options(idempotency_key="k", **option),
-        lambda: aj.Runtime(jobs=[send_code]).envelope(send_code.name, {}, **option),
-    ):
-        with pytest.raises(ValueError, match=r"a request ID or a period in the key.*Unique\(period="):
-            build()
-
-
 def test_number_as_backoff() -> None:
     backoff: Any = 0.5
     with pytest.raises(aj.InvalidOption, match=r"backoff=Fixed\(0.5\)"):

@@ -61,16 +61,6 @@ async def test_renamed_tool_is_refused(sqlite_url: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["model.request.v1", "model.request_stream", "function_toolset__shop.call_tool:a:b"])
-async def test_legacy_step_names_are_refused(sqlite_url: str, name: str) -> None:
-    async def handler(ctx: aj.DurableContext) -> None:
-        await ctx.now(f"support__{name}")
-        await run_release()
-
-    assert ((await run_to_completion(sqlite_url, handler)).error.name, done) == ("NotDurable", [])
-
-
-@pytest.mark.slow
 async def test_new_response_inherits_no_approval(sqlite_url: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
         if ctx.attempt == 1:
