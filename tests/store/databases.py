@@ -64,22 +64,22 @@ def migrated_file(path: Path) -> Path:
     return path
 
 
-UNRELEASED_SCHEMA_ERROR = r"20270102 or later.* version 0011, which is from an unreleased build.* an empty database"
+UNKNOWN_SCHEMA_ERROR = "version 0011, which no longer supports it"
 
 
-def create_unreleased_schema(connection: Connection) -> None:
+def create_unknown_schema(connection: Connection) -> None:
     """Create tables whose version is older than the first migration."""
     upgrade(connection)
     connection.execute(text("UPDATE actorjobs_schema SET version_num = '0011'"))
     connection.execute(text("UPDATE actorjobs_identity SET oldest_compatible = '0011'"))
 
 
-def create_unreleased_file(path: Path) -> str:
-    """Create a SQLite store of an unreleased build, and return its URL."""
+def create_unknown_schema_file(path: Path) -> str:
+    """Create a SQLite store with an unknown schema version, and return its URL."""
     engine = create_engine(f"sqlite:///{path}")
     with engine.begin() as connection:
         connection.execute(text("PRAGMA journal_mode = WAL"))  # As in every store that a runtime has opened.
-        create_unreleased_schema(connection)
+        create_unknown_schema(connection)
     engine.dispose()
     return f"sqlite:///{path}"
 
