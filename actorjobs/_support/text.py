@@ -30,6 +30,11 @@ def one_line(text: str) -> str:
     return " ".join(text.split())
 
 
+def truncate(text: str, length: int, ellipsis: str = "…") -> str:
+    """Keep the first `length` characters, and add the ellipsis if any were cut."""
+    return text if len(text) <= length else text[:length] + ellipsis
+
+
 def has_control_characters(text: str) -> bool:
     """Return `True` if the text has a control character, a line separator, or a lone surrogate."""
     return not text.isprintable() and _CONTROL.search(text) is not None
@@ -54,9 +59,7 @@ def format_attempt_prefix(run_id: object, job: object, attempt: object) -> str:
 
 def quote_name(name: object) -> str:
     """Quote a name that has not been validated, truncating it if it is too long to be valid."""
-    if isinstance(name, str) and len(name) > _MAX_NAME_LENGTH:
-        return repr(f"{name[:_MAX_NAME_LENGTH]}...")
-    return repr(name)
+    return repr(truncate(name, _MAX_NAME_LENGTH, "...") if isinstance(name, str) else name)
 
 
 def closest_match(name: str, candidates: Iterable[str], cutoff: float = 0.6) -> str | None:

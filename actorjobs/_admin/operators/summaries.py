@@ -7,6 +7,7 @@ from typing import Any, Final, cast
 
 from actorjobs._admin.diagnostics.explain import first_line
 from actorjobs._codec.redaction import REDACTED, UNKNOWN
+from actorjobs._support.text import truncate
 
 MAX_SUMMARY_FIELDS: Final = 3
 MAX_VALUE_LENGTH: Final = 40
@@ -43,7 +44,7 @@ def field_label(path: str, value: Any) -> str:
 
 def _format_value(value: Any) -> str:
     text = {True: "yes", False: "no"}[value] if isinstance(value, bool) else first_line(str(value))
-    return text if len(text) <= MAX_VALUE_LENGTH else text[: MAX_VALUE_LENGTH - 1] + "…"
+    return truncate(text, MAX_VALUE_LENGTH)
 
 
 def value_at(value: Any, path: str) -> Any:

@@ -84,7 +84,7 @@ def format_json(value: object) -> str:
 def format_json_line(value: object) -> str:
     """Format a value as a single line of JSON, truncated if it is long."""
     text = orjson.dumps(value, default=str).decode()
-    return text if len(text) <= MAX_LINE_LENGTH else text[:MAX_LINE_LENGTH] + "…"
+    return support.truncate(text, MAX_LINE_LENGTH)
 
 
 def highlight(text: str, terms: Iterable[str]) -> Markup:
