@@ -95,10 +95,11 @@ def _fields(record: Any) -> Mapping[str, _Field]:
         return {
             name: _Field(info.rebuild_annotation(), info.is_required()) for name, info in record.model_fields.items()
         }
-    return {
-        field.name: _Field(field.type, field.default is field.default_factory is dataclasses.MISSING)
-        for field in dataclasses.fields(record)
-    }
+    return {field.name: _Field(field.type, _is_required(field)) for field in dataclasses.fields(record)}
+
+
+def _is_required(field: dataclasses.Field[Any]) -> bool:
+    return field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING
 
 
 def _record_classes(annotation: Any) -> Iterator[type]:

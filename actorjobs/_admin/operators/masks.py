@@ -48,7 +48,8 @@ class _Restorer:
             return self._restore_items(edited, shown, original, path)
         if types == {str} and shown == original and not self._adds_mask(edited, shown):
             return edited
-        is_partly_deleted = shown == REDACTED != original and isinstance(edited, str) and REDACTED[0] in edited
+        was_masked = shown == REDACTED and original != REDACTED
+        is_partly_deleted = was_masked and isinstance(edited, str) and REDACTED[0] in edited
         if is_partly_deleted:
             raise EntryInvalid(Problem(path, _UNMATCHED))
         return self._require_unmasked(edited, path)

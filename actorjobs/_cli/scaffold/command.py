@@ -73,7 +73,11 @@ def _print_instructions(
     written: list[Path], names: JobNames, paths: ScaffoldPaths, queue: str, has_schedule: bool, as_json: bool
 ) -> None:
     schedule = f"{names.function}_schedule"
-    statement = f"from {paths.import_name} import {names.function}{f', {schedule}' * has_schedule}"
+    statement = f"from {paths.import_name} import {names.function}"
+    arguments = f"jobs=[..., {names.function}]"
+    if has_schedule:
+        statement += f", {schedule}"
+        arguments += f", schedules=[..., {schedule}]"
     if as_json:
         register = {"import": statement, "job": names.function, "name": names.job, "queue": queue}
         if has_schedule:
@@ -82,8 +86,7 @@ def _print_instructions(
         return
     lines = [f"Wrote {path}" for path in written]
     lines += ["", f"Register {names.job} in your runtime, unless jobs= already lists its package:", ""]
-    schedules = f", schedules=[..., {schedule}]" * has_schedule
-    lines += [f"    {statement}", f"    Runtime(jobs=[..., {names.function}]{schedules})"]
+    lines += [f"    {statement}", f"    Runtime({arguments})"]
     if queue != DEFAULT_QUEUE:
         lines += ["", f'The queue has a default concurrency of 10. To change it, pass queues={{"{queue}": 4}}']
     typer.echo("\n".join(lines))
