@@ -309,7 +309,7 @@ class Dispatches:
         max_size = self._context.dialect.max_insert_size or len(envelopes)
         with self.progress.allow_for(len(envelopes), rows):
             if len(rows) > max_size and await self._can_split(shared_views(envelopes)):
-                return await self._insert_in_chunks(envelopes, rows, max_size, on_send)
+                return await self._insert_in_parts(envelopes, rows, max_size, on_send)
             self._check_atomic_size(envelopes)
             return await self._insert_atomically(envelopes, rows, on_send)
 
@@ -340,7 +340,7 @@ class Dispatches:
         accept = partial(self._accept_all, envelopes=envelopes, rows=rows, first_index=first_index)
         return await self.progress.track(self._context.requests.write, accept, on_send)
 
-    async def _insert_in_chunks(
+    async def _insert_in_parts(
         self, envelopes: Sequence[Envelope], rows: NewRows, size: int, on_send: OnSend
     ) -> list[Accepted]:
         """Commit independent runs in several transactions, unless any of their rows is invalid."""
@@ -350,11 +350,11 @@ class Dispatches:
         results: list[Accepted] = []
         paused_at = time.monotonic()
         try:
-            for chunk, chunk_rows in zip(batched(envelopes, size), batched(rows, size), strict=True):
+            for part, part_rows in zip(batched(envelopes, size), batched(rows, size), strict=True):
                 if time.monotonic() - paused_at > MAX_WRITING_SECONDS:
                     await asyncio.sleep(PAUSE_SECONDS)
                     paused_at = time.monotonic()
-                results += await self._insert_atomically(chunk, chunk_rows, on_send, first_index=len(results))
+                results += await self._insert_atomically(part, part_rows, on_send, first_index=len(results))
         except ActorJobsError as error:
             if results:
                 error.args = (f"{str(error).removesuffix('.')}. The first {len(results):,} envelopes were dispatched.",)
