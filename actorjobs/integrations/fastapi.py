@@ -129,6 +129,9 @@ class Dependencies:
 
         Args:
             parameter: The parameter.
+
+        Returns:
+            `True` if FastAPI supplies the parameter.
         """
         return any(isinstance(marker, params.Depends) for marker in get_markers(parameter))
 

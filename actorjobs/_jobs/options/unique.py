@@ -135,6 +135,9 @@ class Unique:
         Args:
             data: The output of `to_json`.
 
+        Returns:
+            The rule that `to_json` serialized.
+
         Raises:
             InvalidOption: `data` is not a valid serialized rule.
         """

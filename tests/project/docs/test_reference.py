@@ -7,7 +7,7 @@ import re
 import subprocess
 import sys
 from pydoc import locate
-from typing import get_origin
+from typing import Any, get_origin
 
 import pytest
 
@@ -49,6 +49,17 @@ def check_docstrings(name: str) -> None:
     assert inspect.getdoc(target)
     members = [name for name, value in vars(target).items() if inspect.isroutine(value) or isinstance(value, property)]
     assert [name for name in members if not name.startswith("_") and not is_documented(target, name)] == []
+    functions = [target, *(vars(target)[name] for name in members if not name.startswith("_"))]
+    assert [function.__qualname__ for function in functions if lacks_returns_section(function)] == []
+
+
+def lacks_returns_section(function: Any) -> bool:
+    """Return whether a function returns a value that its multi-line docstring doesn't describe."""
+    function = inspect.unwrap(function) if inspect.isroutine(function) else None
+    if getattr(function, "__annotations__", {}).get("return") in (None, "None", "NoReturn", "Generator[None]"):
+        return False
+    docstring = inspect.getdoc(function) or ""
+    return "\n" in docstring and not re.search(r"\A(Return|Yield) |^(Returns|Yields):$", docstring, re.MULTILINE)
 
 
 def is_documented(cls: type, member: str) -> bool:

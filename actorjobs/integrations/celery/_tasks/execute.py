@@ -61,6 +61,9 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
         *args: The task's positional arguments.
         **kwargs: The task's keyword arguments.
 
+    Returns:
+        The task's return value.
+
     Raises:
         Snooze: The task requested a retry, or was rejected with `requeue` and has
             `acks_late`.
