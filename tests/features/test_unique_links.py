@@ -9,8 +9,8 @@ import pytest
 from sqlalchemy import delete, select, update
 
 import actorjobs as aj
-from actorjobs._store.lifecycle import unblocking
 from actorjobs._store.schema.tables import runs, waits
+from actorjobs._store.transitions import unblock
 from actorjobs.testing.harness import JobHarness
 
 shop: dict[str, Any] = {}
@@ -86,8 +86,8 @@ async def test_end_of_a_retrying_duplicate_needs_no_sweep(harness: JobHarness, m
     assert (await link.run()).is_blocked
     # Waiting runs must not fill the sweep's page.
     async with harness.runtime.store.engine.connect() as connection:
-        assert not (await connection.execute(unblocking._RESOLVED, {"namespace": "default"})).all()
-    monkeypatch.setattr(unblocking.DependencyStore, "_find_missed", lambda *_: ((), ()))
+        assert not (await connection.execute(unblock._RESOLVED, {"namespace": "default"})).all()
+    monkeypatch.setattr(unblock.DependencyStore, "_find_missed", lambda *_: ((), ()))
     await harness.advance(60)
     assert (await link.run()).attempt == 1
 

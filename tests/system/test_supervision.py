@@ -27,7 +27,7 @@ STORE_METHODS = {
     "poll": "queues.poll",
     "rescue": "attempts.lost",
     "reconcile": "attempts.list_owned",
-    "expiry": "retention.expire",
+    "expiry": "expirations.expire",
     "schedules": "schedules.due",
     "dependencies": "dependencies.sweep",
 }

@@ -1,6 +1,6 @@
 """Locate a data subject's data, and erase it from records other than runs.
 
-Runs are deleted through `RunStore`. No index supports this search and values may be
+Runs are deleted through `DeleteStore`. No index supports this search and values may be
 encrypted, so all rows are read page by page and matched in Python.
 """
 

@@ -488,3 +488,9 @@ class Upstream:
 
     def _step(self, ids: Iterable[str]) -> set[str]:
         return {target for source in ids for target in self._edges.get(source, ())}
+
+
+def find_dependent(connection: Connection, run_ids: Collection[str]) -> set[str]:
+    """Return the IDs of the runs that still have dependencies."""
+    of_runs = among(dependencies.c.dependent_id, run_ids)
+    return set(connection.scalars(select(dependencies.c.dependent_id).distinct().where(of_runs)))

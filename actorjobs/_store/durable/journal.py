@@ -27,6 +27,7 @@ from actorjobs._model.durable import (
 )
 from actorjobs._model.run import ErrorInfo, Outcome, RunState
 from actorjobs._model.transaction import Transaction
+from actorjobs._store import states
 from actorjobs._store.context import (
     StoreContext,
     build_events,
@@ -619,7 +620,7 @@ class SuspensionHook:
         if continued:
             _start_generations(connection, continued, self._context.now(connection))
         if woken:
-            update_all(connection, woken, state=RunState.QUEUED.value, available_at=self._context.now(connection))
+            update_all(connection, woken, **states.redirected(self._context.now(connection), RunState.QUEUED))
         return woken
 
 

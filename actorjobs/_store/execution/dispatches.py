@@ -6,7 +6,7 @@ nothing, the general path runs, so only the general path resolves conflicts.
 Without `tx=`, a single dispatch arrives at `insert`, and a bulk dispatch at `insert_all`.
 With `tx=`, both arrive at `insert_all` or `insert_in_sync`, and `UserTransactions` runs
 them on the caller's connection. For runs with keys or references, the general path is the
-`AdmissionPolicy` in `lifecycle/admission.py`.
+`AdmissionPolicy` in `transitions/admit.py`.
 """
 
 from __future__ import annotations

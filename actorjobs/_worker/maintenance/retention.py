@@ -36,7 +36,7 @@ def retention_task(services: Services, retention: Mapping[RunState, float | None
 
 async def expire(services: Services) -> bool:
     """Expire overdue runs. Return `True` if there may be more."""
-    expired = await services.store.retention.expire(EXPIRE_LIMIT)
+    expired = await services.store.expirations.expire(EXPIRE_LIMIT)
     for run in expired:
         services.events.run_changed("expired", run)
     return len(expired) == EXPIRE_LIMIT

@@ -306,7 +306,7 @@ class StoreMachine:
     def _sweep(self) -> Call:
         keep = {state: self._random.choice([None, 10.0, 100.0]) for state in RunState}
         limit = self._random.choice([1, 3, 100])
-        return self._random.choice([call("retention.expire", limit), call("retention.purge", keep, limit)])
+        return self._random.choice([call("expirations.expire", limit), call("retention.purge", keep, limit)])
 
     def _manage_queues(self) -> Call:
         queue = self._random.choice(QUEUES)
@@ -328,14 +328,20 @@ class StoreMachine:
         ids = list(dict.fromkeys(self._pick_id() for _ in range(3)))
         return random.choice(
             [
-                call("runs.cancel_many", [id], random.choice([None, NASTY]), random.choice([None, "ann"]), single=True),
-                call("runs.cancel_many", [id], "stop", None, single=True),
-                call("runs.reopen", id, random.choice([None, "fixed"]), "ann"),
-                call("runs.reopen", id, None, None),
-                call("runs.reschedule", id, due, None),
-                call("runs.delete", id),
-                call("runs.cancel_many", ids, "stop", "ann"),
-                call("runs.reopen_many", ids, None, "ann"),
+                call(
+                    "cancellations.cancel_many",
+                    [id],
+                    random.choice([None, NASTY]),
+                    random.choice([None, "ann"]),
+                    single=True,
+                ),
+                call("cancellations.cancel_many", [id], "stop", None, single=True),
+                call("retries.reopen", id, random.choice([None, "fixed"]), "ann"),
+                call("retries.reopen", id, None, None),
+                call("reschedules.reschedule", id, due, None),
+                call("deletions.delete", id),
+                call("cancellations.cancel_many", ids, "stop", "ann"),
+                call("retries.reopen_many", ids, None, "ann"),
             ]
         )
 

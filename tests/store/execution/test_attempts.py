@@ -142,7 +142,7 @@ async def test_expiry_ends_only_when_the_handler_has_started(store: Store, clock
 
 async def test_cancel_requests_apply_to_every_owner_in_a_group(store: Store) -> None:
     claims = [await claim_new_run(store, owner) for owner in ("worker-1", "worker-2")]
-    await store.runs.cancel_many(ids(claims), None, None)
+    await store.cancellations.cancel_many(ids(claims), None, None)
     assert await settle(store, *(build_settlement(claim, Outcome.LOST) for claim in claims)) == [RunState.CANCELED] * 2
 
 

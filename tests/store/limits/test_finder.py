@@ -61,7 +61,7 @@ async def fill(store: Store, peer: Store, wait: str, **queue: Any) -> tuple[list
         for claim in started:
             await end(peer, claim, Outcome.TIMED_OUT if wait == "breaker" else Outcome.SUCCEEDED)
     if wait == "breaker":
-        await peer.runs.cancel_many([claim.run_id for claim in started], None, None)  # They would be retried.
+        await peer.cancellations.cancel_many([claim.run_id for claim in started], None, None)  # They would be retried.
     if wait == "handler's pause":
         await peer.limits.pause([(f"api={name}", 20) for name in CUSTOMERS])
     if wait == "operator's pause":
@@ -119,7 +119,7 @@ async def test_affordable_run_starts_soon_after_the_costly_run_ahead_is_canceled
     _, waiting = await fill(store, peer, "budget")
     cheap = await insert_runs(peer, for_customer("c17", 1, tenant="c17"))
     assert await claim_ids(store) == []
-    await peer.runs.cancel_many([waiting[17]], None, None)
+    await peer.cancellations.cancel_many([waiting[17]], None, None)
     await clock.advance(3)
     assert await claim_ids(store) == cheap
 

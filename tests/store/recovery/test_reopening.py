@@ -19,7 +19,7 @@ async def test_retry_resets_the_counters_and_pins_only_a_run_that_was_due(
     counters = ("lost_attempts", "forgiven_losses", "failures")
     await write_row(store, run.id, order_rank=OrderRank.WAITING, **dict.fromkeys(counters, 2))
     before = await read_row(store, run.id)
-    await store.runs.reopen_many([run.id], None, None)
+    await store.retries.reopen_many([run.id], None, None)
     row = await read_row(store, run.id)
     assert [getattr(row, name) for name in counters] == [0, 0, 0]
     assert (row.order_rank, row.seq, row.finished_at, row.reason) == (rank, before.seq + 1, None, None)

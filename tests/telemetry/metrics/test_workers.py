@@ -319,7 +319,7 @@ async def test_failed_sweeps_are_counted(make_runtime: MakeRuntime, monkeypatch:
         async def fails(_limit: int) -> list[str]:
             raise aj.StoreUnavailable("The store is unavailable.")
 
-        monkeypatch.setattr(runtime.store.retention, "expire", fails)
+        monkeypatch.setattr(runtime.store.expirations, "expire", fails)
         await measured.until(lambda: measured.values("actorjobs.sweeps", *attributes).get(("expiry", "failed"), 0) >= 1)
         names = {"expiry", "retention", "rescue", "reconcile", "poll", "lease guard", "backlog"}
         await measured.until(lambda: names <= {name for name, _ in measured.values("actorjobs.sweeps", *attributes)})

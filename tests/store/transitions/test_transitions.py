@@ -28,7 +28,7 @@ async def test_each_canceled_run_records_the_event_for_its_state(store: Store, c
     suspended = await end_with_journal(store, Outcome.SNOOZED, delay=3600)
     run_ids = [waiting, running.run_id, suspended.run_id]
     await clock.advance(1)
-    results = await store.runs.cancel_many(run_ids, "user left", "ann")
+    results = await store.cancellations.cancel_many(run_ids, "user left", "ann")
     states = [RunState.CANCELED, RunState.RUNNING, RunState.SCHEDULED]
     assert [results[run_id].state for run_id in run_ids] == states
     for run_id, event, state in zip(run_ids, ("canceled", "cancel_requested", "cancel_requested"), states, strict=True):
@@ -45,7 +45,7 @@ async def test_cancel_request_can_be_upgraded_to_a_forced_request_once(store: St
     running = await claim_new_run(store)
     changes: list[bool] = []
     for force in (False, False, True, True, False):
-        changes.append(bool(await store.runs.cancel_many([running.run_id], None, None, force=force)))
+        changes.append(bool(await store.cancellations.cancel_many([running.run_id], None, None, force=force)))
     assert changes == [True, False, True, False, False]
     assert (await read_row(store, running.run_id)).cancel_forced_at == clock.now()
 
@@ -56,7 +56,7 @@ async def test_canceled_dead_letter_with_a_completed_step_is_resumed(store: Stor
     plain = await end_with_journal(store, Outcome.FAILED)
     compensating = await fail_with_compensation(store, "pending")
     run_ids = [compensated.run_id, plain.run_id, compensating.run_id]
-    assert (await store.runs.cancel_many(run_ids, None, None, force=force)).keys() == set(run_ids)
+    assert (await store.cancellations.cancel_many(run_ids, None, None, force=force)).keys() == set(run_ids)
     for run in await store.runs.get_each(run_ids):
         assert run.state is (RunState.CANCELED if force else RunState.QUEUED)
         assert force or run.cancel_requested_at is not None
@@ -68,9 +68,9 @@ async def test_canceled_dead_letter_with_a_completed_step_is_resumed(store: Stor
 async def test_reopened_run_waits_for_its_due_time_unless_it_has_a_journal(store: Store, clock: VirtualClock) -> None:
     suspended = await end_with_journal(store, Outcome.SNOOZED, delay=3600)
     run_ids = [suspended.run_id, *await insert_runs(store, envelope(delay=60), envelope(delay=61))]
-    await store.runs.cancel_many(run_ids, None, None, force=True)
+    await store.cancellations.cancel_many(run_ids, None, None, force=True)
     await clock.advance(60)
-    await store.runs.reopen_many(run_ids, "fixed", "ann")
+    await store.retries.reopen_many(run_ids, "fixed", "ann")
     states = [RunState.QUEUED, RunState.QUEUED, RunState.SCHEDULED]
     for run_id, state, due_in in zip(run_ids, states, (0, 0, 1), strict=True):
         run = await store.runs.get(run_id)
@@ -81,13 +81,13 @@ async def test_reopened_run_waits_for_its_due_time_unless_it_has_a_journal(store
 async def test_superseded_run_is_reopened_only_by_force_once_its_successor_is_deleted(store: Store) -> None:
     failed = await create_run_in(store, RunState.DEAD_LETTERED)
     [replay] = await insert_runs(store, await store.runs.envelope(failed.id))
-    [error] = await store.runs.reopen_many([failed.id], None, None, scope=RetryScope(force=True))
+    [error] = await store.retries.reopen_many([failed.id], None, None, scope=RetryScope(force=True))
     assert isinstance(error, DuplicateRun)
     assert (error.run_id, (await store.runs.get(failed.id)).state) == (replay, RunState.DEAD_LETTERED)
-    await store.runs.delete(replay)
+    await store.deletions.delete(replay)
     with pytest.raises(RunStateConflict, match="it had a successor"):
-        await store.runs.reopen(failed.id, None, None)
-    assert (await store.runs.reopen(failed.id, None, None, scope=RetryScope(force=True))).state is RunState.QUEUED
+        await store.retries.reopen(failed.id, None, None)
+    assert (await store.retries.reopen(failed.id, None, None, scope=RetryScope(force=True))).state is RunState.QUEUED
 
 
 async def test_run_that_is_blocked_again_needs_no_unique_key(store: Store) -> None:
@@ -95,7 +95,7 @@ async def test_run_that_is_blocked_again_needs_no_unique_key(store: Store) -> No
     [link] = await insert_runs(store, after(dependency, **UNIQUE))
     await cancel_run(store, link)
     await insert_runs(store, unique())
-    assert (await store.runs.reopen(link, None, None)).is_blocked
+    assert (await store.retries.reopen(link, None, None)).is_blocked
 
 
 async def test_run_resumes_without_its_key_only_to_finish_a_compensation(store: Store) -> None:
@@ -105,10 +105,10 @@ async def test_run_resumes_without_its_key_only_to_finish_a_compensation(store: 
     await record_step(store, interrupted, state="pending")
     await end(store, interrupted, Outcome.FAILED, permanent=True)
     await insert_runs(store, unique())
-    assert (await store.runs.reopen(compensating.run_id, None, None)).state is RunState.QUEUED
+    assert (await store.retries.reopen(compensating.run_id, None, None)).state is RunState.QUEUED
     for claim in (compensated, interrupted):
         with pytest.raises(DuplicateRun):
-            await store.runs.reopen(claim.run_id, None, None, "charge", scope=RetryScope(force=True))
+            await store.retries.reopen(claim.run_id, None, None, "charge", scope=RetryScope(force=True))
 
 
 async def test_reopened_run_takes_the_key_of_its_original_period(store: Store, clock: VirtualClock) -> None:
@@ -118,7 +118,7 @@ async def test_reopened_run_takes_the_key_of_its_original_period(store: Store, c
     await cancel_run(store, old)
     await clock.advance(3600)
     await insert_runs(store, unique(rule))
-    assert (await store.runs.reopen(old, None, None)).unique_digest == digest
+    assert (await store.retries.reopen(old, None, None)).unique_digest == digest
 
 
 # Rescheduling
@@ -129,7 +129,7 @@ async def test_rescheduling_moves_the_expiry_and_clears_the_partition(store: Sto
     [waiting] = await insert_runs(store, envelope(expires_in=60))
     await write_limit(store, waiting, "limited")
     due = later(clock.now(), 3600)
-    await store.runs.reschedule_many([waiting, started.id], due, "ann")
+    await store.reschedules.reschedule_many([waiting, started.id], due, "ann")
     run = await store.runs.get(waiting)
     assert (run.available_at, run.expires_at, run.limits) == (due, later(due, 60), ())
     assert (await store.runs.get(started.id)).expires_at is None
@@ -140,10 +140,10 @@ async def test_rescheduling_moves_the_expiry_and_clears_the_partition(store: Sto
 async def test_blocked_run_must_acquire_its_unique_key_to_be_rescheduled(store: Store, clock: VirtualClock) -> None:
     [dependency] = await insert_runs(store, envelope())
     first, second = await insert_runs(store, after(dependency, **UNIQUE), after(dependency, **UNIQUE))
-    await store.runs.reschedule(first, clock.now(), None, force=True)
+    await store.reschedules.reschedule(first, clock.now(), None, force=True)
     assert await dispatch_duplicate(store, unique()) == first
     with pytest.raises(DuplicateRun):
-        await store.runs.reschedule(second, clock.now(), None, force=True)
+        await store.reschedules.reschedule(second, clock.now(), None, force=True)
 
 
 async def test_run_that_lost_its_key_is_not_rescheduled_next_to_the_new_holder(
@@ -153,7 +153,7 @@ async def test_run_that_lost_its_key_is_not_rescheduled_next_to_the_new_holder(
     await clock.advance(60)
     await insert_runs(store, unique())
     before = await store.runs.get(expired)
-    [error] = await store.runs.reschedule_many([expired], None, None)
+    [error] = await store.reschedules.reschedule_many([expired], None, None)
     assert isinstance(error, DuplicateRun)
     assert await store.runs.get(expired) == before
 
@@ -161,5 +161,5 @@ async def test_run_that_lost_its_key_is_not_rescheduled_next_to_the_new_holder(
 async def test_run_that_is_being_canceled_is_rescheduled_without_its_key(store: Store) -> None:
     suspended = await end_with_journal(store, Outcome.SNOOZED, delay=3600, **UNIQUE)
     await cancel_run(store, suspended.run_id)
-    await store.runs.reschedule_many([suspended.run_id], None, None)
+    await store.reschedules.reschedule_many([suspended.run_id], None, None)
     await insert_runs(store, unique())

@@ -27,7 +27,8 @@ from actorjobs._jobs.versions.links import explain_dropped_result, merge_input
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lifecycle import is_result_rejected
 from actorjobs._model.run import BatchState, RunState, is_run_id
-from actorjobs._store.context import Repository, StoreContext, reads, writes
+from actorjobs._store import states
+from actorjobs._store.context import Repository, StoreContext, build_events, reads, record_events, sanitize_text, writes
 from actorjobs._store.dependencies.batches import (
     BatchAction,
     find_next_actions,
@@ -59,19 +60,10 @@ from actorjobs._store.dependencies.links import (
 from actorjobs._store.dependencies.successors import follow_successors, redirect_dependents, substitute
 from actorjobs._store.durable.inbox import adopt_messages, move_messages
 from actorjobs._store.durable.wakeups import signal_waits
-from actorjobs._store.lifecycle.deferral import (
-    IS_DECLARED,
-    catch_up,
-    find_overtaking,
-    list_deferred,
-    replace_with_aliases,
-)
-from actorjobs._store.lifecycle.transitions import Cause, finish_blocked
-from actorjobs._store.lifecycle.uniqueness import describe_as_dispatch, start_unique
 from actorjobs._store.records import RunSummary, UnblockResult
 from actorjobs._store.recovery.reopening import restore_dependents
 from actorjobs._store.reports import Dependency
-from actorjobs._store.schema.bulk import delete_among, lock_rows, update_runs
+from actorjobs._store.schema.bulk import delete_among, lock_rows, update_all, update_runs
 from actorjobs._store.schema.columns import Values, among, read_id, unindexed
 from actorjobs._store.schema.tables import (
     HAS_WAITS_SQL,
@@ -87,6 +79,14 @@ from actorjobs._store.sql.database import LockTimeout, WriteKind
 from actorjobs._store.sql.new_rows import NewRun, add_timestamps
 from actorjobs._store.sql.run_rows import row_to_summary
 from actorjobs._store.sql.run_types import KeyedRun, RunId, RunRow, SummaryRow
+from actorjobs._store.uniqueness.deferral import (
+    IS_DECLARED,
+    catch_up,
+    find_overtaking,
+    list_deferred,
+    replace_with_aliases,
+)
+from actorjobs._store.uniqueness.keys import describe_as_dispatch, start_unique
 from actorjobs._store.versions.results import LinkVersions
 from actorjobs._support.sequences import batched
 from actorjobs.errors import ActorJobsError, PayloadInvalid
@@ -101,7 +101,6 @@ MERGE_LOCK_TIMEOUT = 1.0
 CORRUPT_INPUT_REASON = "corrupt: the payload or the result of a dependency cannot be read"
 
 _TIMING_COLUMNS = (
-    "state",
     "inserted_at",
     "order_rank",
     "available_at",
@@ -112,6 +111,14 @@ _TIMING_COLUMNS = (
 """The columns that a deferred run gets back when it acquires its unique key."""
 
 _DISPATCH_ORDER = runs.c.inserted_at, runs.c.insert_seq
+
+
+class Cause(NamedTuple):
+    """The explanation of why a blocked run can never start."""
+
+    reason: str
+    canceled_with: str | None = None
+    """The ID of the dependency that was canceled, has expired, or was deleted."""
 
 
 @dataclass(frozen=True)
@@ -581,7 +588,7 @@ def _start(
     plain: dict[str, Values] = {}
     unique: dict[str, Values] = {}
     for run in rows:
-        values: dict[str, Any] = {"available_at": now, "seq": run.next_seq}
+        values = states.admitted(now, run.next_seq)
         if run.id in merged:
             values |= merged[run.id]._asdict()
         if run.is_unique:
@@ -657,7 +664,8 @@ def _restore_dispatch(run: RunRow, dispatch: NewRun, now: datetime) -> Values:
     dispatch.row["order_key"] = run.order_key
     dispatch.row["order_rank"] = None if run.order_key is None else OrderRank.WAITING.value
     timed = add_timestamps(dispatch, run.inserted_at, lambda at: at)
-    return catch_up({name: timed[name] for name in _TIMING_COLUMNS}, now)
+    timing = catch_up({name: timed[name] for name in _TIMING_COLUMNS}, now)
+    return {**timing, **states.admitted(timing["available_at"], run.seq + 1, RunState(timed["state"]))}
 
 
 def _finish(connection: Connection, causes: Mapping[str, Cause], state: RunState, now: datetime) -> list[RunSummary]:
@@ -665,8 +673,15 @@ def _finish(connection: Connection, causes: Mapping[str, Cause], state: RunState
     if not causes:
         return []
     rows = SummaryRow.read_all(lock_rows(connection, _BLOCKED_SUMMARIES, causes))
-    if rows:
-        finish_blocked(connection, rows, state, now, causes)
+    update_all(connection, (run.id for run in rows), **states.ended(state, now))
+    values: dict[str, Values] = {}
+    history: list[Values] = []
+    for run in rows:
+        cause = causes[run.id]
+        values[run.id] = {"reason": sanitize_text(cause.reason), "canceled_with": cause.canceled_with}
+        history += build_events([run], state.value, state, now, cause.reason)
+    update_runs(connection, values)
+    record_events(connection, history)
     return [replace(row_to_summary(row), state=state) for row in rows]
 
 

@@ -11,8 +11,8 @@ import pytest
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.run import BLOCKED_UNTIL, Accepted
 from actorjobs._model.unique_digest import DigestKind, UniqueDigest
-from actorjobs._store.lifecycle.deferral import catch_up, defer, restore_timing
 from actorjobs._store.sql.new_rows import NewRun, envelope_to_row
+from actorjobs._store.uniqueness.deferral import catch_up, defer, restore_timing
 from tests.store.conformance.features.uniqueness import unique
 from tests.store.conformance.support import later
 from tests.store.databases import Stores

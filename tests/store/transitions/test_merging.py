@@ -13,9 +13,9 @@ from actorjobs._model.durable import Entry, Wait, WaitResult
 from actorjobs._model.merging import COMMIT
 from actorjobs._model.run import Run, RunState, new_id
 from actorjobs._store.durable.inbox import Message
-from actorjobs._store.lifecycle import admission
 from actorjobs._store.schema.tables import aliases
 from actorjobs._store.store import Store
+from actorjobs._store.transitions import admit
 from actorjobs._support.clock import VirtualClock
 from actorjobs.errors import RunNotFound
 from tests.store.conformance.features.dependencies import after
@@ -37,7 +37,7 @@ def defer(store: Store, monkeypatch: pytest.MonkeyPatch) -> Defer:
 
     async def insert(rule: Unique, **fields: Any) -> str:
         with monkeypatch.context() as patch:
-            patch.setattr(admission, "find_deferrable", lambda *_, **__: [0])
+            patch.setattr(admit, "find_deferrable", lambda *_, **__: [0])
             [result] = await store.dispatches.insert_all([unique(rule, **fields)])
         return result.run_id
 
@@ -72,7 +72,7 @@ async def test_alias_resolves_to_its_run_but_is_no_run(store: Store, foreign: St
 
 async def test_alias_is_deleted_with_its_run(store: Store, holder: str, alias: str) -> None:
     assert await fetch(store, select(aliases)) == [(alias, holder)]
-    await store.runs.delete(holder)
+    await store.deletions.delete(holder)
     assert await fetch(store, select(aliases)) == []
 
 

@@ -14,12 +14,12 @@ from actorjobs._model.durable import Entry, RunKey, Wait
 from actorjobs._model.lifecycle import RESULT_REJECTED, Suspension
 from actorjobs._model.run import BatchState, Outcome, RunState, new_id
 from actorjobs._store.durable.inbox import Message
-from actorjobs._store.lifecycle import unblocking
 from actorjobs._store.records import UnblockResult
 from actorjobs._store.reports import Dependency
 from actorjobs._store.schema.bulk import update_runs
 from actorjobs._store.schema.tables import batches
 from actorjobs._store.store import Store
+from actorjobs._store.transitions import unblock as unblocking
 from actorjobs._support.clock import VirtualClock
 from tests.store.conformance.features.dependencies import after, unblock
 from tests.store.conformance.support import (

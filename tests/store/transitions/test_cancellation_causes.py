@@ -49,9 +49,9 @@ async def test_restored_run_can_be_canceled_separately(store: Store) -> None:
     [dependent] = await insert_runs(store, after(first))
     await cancel_run(store, first)
     await unblock(store, first)
-    await store.runs.reopen(dependent, None, None)
+    await store.retries.reopen(dependent, None, None)
     await cancel_run(store, dependent, f"it waited for {first}, which was canceled")
-    await store.runs.reopen(first, None, None)
+    await store.retries.reopen(first, None, None)
     assert (await store.runs.get(dependent)).state is RunState.CANCELED
 
 
@@ -59,7 +59,7 @@ async def test_run_that_is_reopened_as_blocked_is_recorded_as_scheduled(client: 
     [first] = await insert_runs(store, envelope())
     [dependent] = await insert_runs(store, after(first))
     await cancel_run(store, dependent)
-    await store.runs.reopen(dependent, None, None)
+    await store.retries.reopen(dependent, None, None)
     last_entry = (await client.runs.history(dependent))[-1]
     assert (last_entry.event, last_entry.state) == ("reopened", RunState.SCHEDULED)
 
@@ -75,7 +75,7 @@ async def test_retry_does_not_restore_a_dependent_that_is_being_replayed(postgre
         replay = after(first).model_copy(update={"replay_of": dependent})
         async with asyncpg_pool(postgres_url) as tx:
             await store.dispatches.insert_all([replay], tx)
-            retry = asyncio.create_task(store.runs.reopen(first, None, None))
+            retry = asyncio.create_task(store.retries.reopen(first, None, None))
             waiting = "SELECT count(*) FROM pg_locks WHERE pg_backend_pid() = ANY(pg_blocking_pids(pid))"
             await becomes(lambda: tx.fetchval(waiting))
         await retry
@@ -89,10 +89,10 @@ async def test_corrupt_state_does_not_fail_a_bulk_operation(sqlite_url: str) -> 
         corrupt, healthy = run_ids = await insert_runs(store, envelope(), envelope())
         async with store.engine.begin() as connection:
             await connection.execute(update(runs).where(runs.c.id == corrupt).values(state="unknown"))
-        await store.runs.reschedule_many(run_ids, None, None)
-        await store.runs.cancel_many(run_ids, None, None)
+        await store.reschedules.reschedule_many(run_ids, None, None)
+        await store.cancellations.cancel_many(run_ids, None, None)
         assert (await store.runs.get(healthy)).state is RunState.CANCELED
-        await store.runs.reopen_many(run_ids, None, None)
+        await store.retries.reopen_many(run_ids, None, None)
         assert (await store.runs.get(healthy)).state is RunState.QUEUED
 
 

@@ -2,7 +2,7 @@
 
 A conflict is resolved by run ID, then by idempotency key, then by unique key (`_resolve`).
 In a caller's transaction, a run with `Unique(while_="queued")` is deferred instead, unless
-it raises on a conflict (`deferral.py`).
+it raises on a conflict (`uniqueness/deferral.py`).
 
 `admit` inserts runs and frees idempotency keys. Other changes to existing runs wait for
 `_Result.apply`, because the engine may still discard the new runs.
@@ -26,6 +26,7 @@ from actorjobs._jobs.dispatch.envelopes import Envelopes, shared_views
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.run import Accepted, Deferred, Envelope, KeyReused, RunState, describe_state, has_exclusive_key
 from actorjobs._model.work_key import REUSED_KEY_WARNING
+from actorjobs._store import states
 from actorjobs._store.context import StoreContext, build_events, record_events
 from actorjobs._store.dependencies.links import protect_joined_links
 from actorjobs._store.dependencies.references import (
@@ -38,19 +39,6 @@ from actorjobs._store.dependencies.references import (
 from actorjobs._store.dependencies.successors import follow_successors
 from actorjobs._store.execution.dispatches import CONFLICT_VANISHED, find_inserted
 from actorjobs._store.execution.extensions import AdmissionResult
-from actorjobs._store.lifecycle.deferral import build_commit_dependencies, defer, find_deferrable, pin_deferred
-from actorjobs._store.lifecycle.transitions import find_key_conflicts
-from actorjobs._store.lifecycle.uniqueness import (
-    Duplicate,
-    UniqueHolder,
-    convert_holders,
-    find_replaceable,
-    held_key_error,
-    inherit_unique_key,
-    lock_duplicates,
-    release_overdue,
-    replace,
-)
 from actorjobs._store.limits.positions import pass_positions
 from actorjobs._store.recovery.replays import Succession, SuccessorPlan, plan_successors
 from actorjobs._store.recovery.rewind import find_started
@@ -62,6 +50,19 @@ from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.new_rows import NewRow, NewRows, NewRun
 from actorjobs._store.sql.run_types import KeyedRun, LinkedRun, RunRow, RunStatus
 from actorjobs._store.streams import pass_stream
+from actorjobs._store.uniqueness.deferral import build_commit_dependencies, defer, find_deferrable, pin_deferred
+from actorjobs._store.uniqueness.keys import (
+    Duplicate,
+    UniqueHolder,
+    convert_holders,
+    find_replaceable,
+    held_key_error,
+    inherit_unique_key,
+    lock_duplicates,
+    release_overdue,
+    replace,
+)
+from actorjobs._store.uniqueness.reacquisition import find_key_conflicts
 from actorjobs._store.versions.keys import KeyHolder, fetch_holders, is_repeated
 from actorjobs._store.versions.step_keys import StepKeys, has_content_key
 from actorjobs._support.sequences import batched
@@ -459,7 +460,7 @@ class Admission:
         """Give the new runs one timestamp, so that a retried insert keeps its list position."""
         ids = [result.run_id for result in results if isinstance(result, Accepted) and not result.existing]
         now = self._context.now(connection)
-        align = update(runs).where(runs.c.available_at == runs.c.inserted_at).values(inserted_at=now, available_at=now)
+        align = update(runs).where(runs.c.available_at == runs.c.inserted_at).values(states.accepted(now))
         for page in batched(ids, MAX_LIST_SIZE):
             connection.execute(align.where(among(runs.c.id, page)))
 

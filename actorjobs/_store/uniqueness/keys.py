@@ -29,11 +29,11 @@ from actorjobs._model.refusals import HELD_KEY
 from actorjobs._model.retry import find_deadline_start
 from actorjobs._model.run import Envelope, RunState, Transition, get_unset_fields, parse_trace_id
 from actorjobs._model.unique_digest import DigestKind, UniqueDigest
+from actorjobs._store import states
 from actorjobs._store.context import StoreContext, build_events, record_events
 from actorjobs._store.dependencies.duplicate_waits import find_awaited_duplicates, record_duplicate_waits
 from actorjobs._store.dependencies.graph import find_journaled
 from actorjobs._store.dependencies.links import protect_joined_links
-from actorjobs._store.lifecycle.deferral import catch_up, restore_timing
 from actorjobs._store.schema.bulk import (
     Change,
     delete_rows,
@@ -50,6 +50,7 @@ from actorjobs._store.sql.corruption import read_json
 from actorjobs._store.sql.new_rows import NewRow, NewRun, add_timestamps, digest_at, envelope_to_row
 from actorjobs._store.sql.run_rows import row_to_envelope
 from actorjobs._store.sql.run_types import KeyedRun, RunRow
+from actorjobs._store.uniqueness.deferral import catch_up, restore_timing
 from actorjobs._store.versions.keys import WantedKey, fetch_holders, fetch_holders_of_keys
 from actorjobs.errors import DuplicateRun, PayloadInvalid
 
@@ -231,7 +232,7 @@ def replace(
         else:
             content = _build_replacement(duplicate, new, due_at, now)
         due_times[duplicate.id] = content["available_at"]
-        content |= {"state": state.value, "seq": seqs[duplicate.id], "work_key": work_key}
+        content |= {**states.admitted(due_times[duplicate.id], seqs[duplicate.id], state), "work_key": work_key}
         values[duplicate.id] = context.cipher.encrypt_row(envelope.job, duplicate.id, content)
         accepted_at = duplicate.inserted_at.isoformat()
         history.append(

@@ -61,7 +61,7 @@ async def test_unfinished_run_loses_its_key_at_a_deadline_that_a_retry_restarts(
     await clock.advance(1)
     await insert_runs(store, unique())
     assert await dispatch_duplicate(store, unique(daily)) == succeeded.id
-    await store.runs.reopen(retried, None, None)
+    await store.retries.reopen(retried, None, None)
     assert await dispatch_duplicate(store, unique(tenant="retried")) == retried
 
 
@@ -157,7 +157,7 @@ async def test_retried_runs_compete_for_a_key_only_within_their_tenant_and_job(s
     for tenant, job in ((None, JOB), ("acme", JOB), (None, "suite:other"), (None, JOB)):
         run_ids += await insert_runs(store, unique(tenant=tenant, job=job))
         await cancel_run(store, run_ids[-1])
-    *reopened, error = await store.runs.reopen_many(run_ids, None, None)
+    *reopened, error = await store.retries.reopen_many(run_ids, None, None)
     assert reopened == list(await store.runs.get_each(run_ids[:3]))
     assert isinstance(error, DuplicateRun)
     assert error.run_id == run_ids[0]
