@@ -31,15 +31,15 @@ class Replay(NamedTuple):
 class BulkReplay:
     """The state of one bulk replay.
 
-    `replay` is `Runs._replay`, with the options that apply to every run. `selection` has
+    `dispatch` is `Runs._dispatch_replay`, with the options that apply to every run. `selection` has
     the runs of the operation, including those that have already been replayed.
     """
 
     def __init__(
-        self, store: Store, replay: Callable[..., Awaitable[object]], selection: Selection, *, again: bool
+        self, store: Store, dispatch: Callable[..., Awaitable[object]], selection: Selection, *, again: bool
     ) -> None:
         self._store = store
-        self._replay = replay
+        self._dispatch = dispatch
         self._selection = selection
         self._again = again
         self.ticks = RefusedTicks()
@@ -51,7 +51,7 @@ class BulkReplay:
         skips = await self._find_skips(group)
         results: list[ItemResult] = []
         for page in batched(group, MAX_CONCURRENT_REPLAYS):
-            results += await asyncio.gather(*(self._replay_one(run, skips) for run in page))
+            results += await asyncio.gather(*(self._apply_to_run(run, skips) for run in page))
         return results
 
     async def apply_in_order(self, group: Sequence[Run]) -> Sequence[ItemResult]:
@@ -60,7 +60,7 @@ class BulkReplay:
         results: list[ItemResult] = []
         for run in group:
             busy = self.ticks.errors.get(get_schedule_name(run.meta, run.parent) or "")
-            results.append(busy or await self._replay_one(run, skips))
+            results.append(busy or await self._apply_to_run(run, skips))
             self.ticks.record(results[-1:])
         return results
 
@@ -71,12 +71,12 @@ class BulkReplay:
     def _is_repeated(self, run: Run) -> bool:
         return self._again and run.state is RunState.SUCCEEDED
 
-    async def _replay_one(self, run: Run, skips: Mapping[str, Refusal]) -> ItemResult:
+    async def _apply_to_run(self, run: Run, skips: Mapping[str, Refusal]) -> ItemResult:
         if run.id in skips:
             return skips[run.id].attach(ReplayRefused(skips[run.id].reason))
         try:
             # Another caller may be replaying or retrying the same runs concurrently.
-            await self._replay(run.id, again=self._is_repeated(run), only_if=run.state, in_bulk=True)
+            await self._dispatch(run.id, again=self._is_repeated(run), only_if=run.state, in_bulk=True)
         except StoreUnavailable:
             raise
         except (ReplayRefused, ScheduleBusy) as refusal:

@@ -116,7 +116,7 @@ class RequestHandler:
                 return to_json(await self._dispatcher.runs.cancel(request["run_id"], **options))
             case "replay":
                 options = {name: request[name] for name in ("delay", "reason", "again", "force")}
-                return await self._dispatcher.runs._replay_run(request["run_id"], **options)
+                return await self._dispatcher.runs._replay_for_handle(request["run_id"], **options)
             case _:
                 raise KeyError(request["method"])
 

@@ -386,7 +386,7 @@ class MemoryRuns:
         target.enter(RunState.CANCELED, "canceled", reason=reason, failed_at=None)
         self.unblock()
 
-    async def _replay_run(
+    async def _replay_for_handle(
         self, run_id: str, *, delay: Any = None, reason: str | None = None, again: bool = False, force: bool = False
     ) -> str:
         raise NeedsHarness("replays")

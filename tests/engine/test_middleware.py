@@ -190,7 +190,7 @@ async def test_each_operation_checks_its_own_action(make_runtime: MakeRuntime, a
                 double.handle(handle.id).run,
             ],
             "reschedule": [lambda: runs.reschedule(handle.id, later)],
-            "replay": [lambda: runs._replay_run(handle.id)],
+            "replay": [lambda: runs._replay_for_handle(handle.id)],
             "pause": [lambda: queues.pause("work"), lambda: queues.resume("work"), lambda: queues.scale("work", 3)],
             "cancel": [lambda: runs.cancel(handle.id)],
             "retry": [lambda: runs.retry(handle.id)],

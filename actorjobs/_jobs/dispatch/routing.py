@@ -89,7 +89,7 @@ class RunReader(Protocol):
         self, run_id: str, *, reason: str | None = None, children: bool = False, force: bool = False
     ) -> Run: ...
 
-    async def _replay_run(
+    async def _replay_for_handle(
         self, run_id: str, *, delay: Any = None, reason: str | None = None, again: bool = False, force: bool = False
     ) -> str: ...
 

@@ -372,7 +372,7 @@ async def replay_run(ctx: RequestContext) -> Any:
     actions.require_flags(ctx, _list_flags(body))
     options = body.model_dump(exclude={"payload"})
     if body.payload is None:
-        replay = await ctx.runtime.runs._replay_one(run.id, **options)  # pyright: ignore[reportPrivateUsage]
+        replay = await ctx.runtime.runs._replay_with_notes(run.id, **options)  # pyright: ignore[reportPrivateUsage]
     else:
         actions.require_edit_permission(ctx)
         draft = await load_draft(ctx, run)

@@ -97,7 +97,7 @@ class Recorder:
         self.calls.append(("cancel", run_id, reason))
         return self._run()
 
-    async def _replay_run(
+    async def _replay_for_handle(
         self, run_id: str, *, delay: Any = None, reason: str | None = None, again: bool = False, force: bool = False
     ) -> str:
         self.calls.append(("replay", run_id, delay, reason, again, force))
