@@ -29,10 +29,13 @@ CAUSES = {
     Transition.RESCUE: "The worker dies.",
     Transition.DEAD_LETTER: "The error is non-retryable, no attempts remain, or the run keeps crashing workers.",
     Transition.CANCEL: "You or the handler cancel the run.",
-    Transition.EXPIRE: "The `expires_in` deadline passes.",
+    Transition.EXPIRE: "The `expires_in` deadline passes before the handler has ever started.",
     Transition.RESCHEDULE: "You change the start time.",
     Transition.REPLACE: "A new dispatch replaces a waiting unique run.",
-    Transition.REOPEN: "You retry a finished run. If it isn't due yet, it becomes `scheduled` instead.",
+    Transition.REOPEN: "You retry a finished run.",
+    Transition.RESTORE: "You retry a run that has dependencies or isn't due yet, or the run that it was canceled with.",
+    Transition.WAKE: "A wait ends while its run is suspending, or a unique run gets its key after your commit.",
+    Transition.REJECT: "The run is corrupt, or can't take the result of the run that it waited for.",
 }
 
 TEMPLATE = """\

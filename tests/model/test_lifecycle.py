@@ -53,7 +53,7 @@ def test_transition_table_invariants() -> None:
     assert WAITING | TERMINAL | {RunState.RUNNING} == set(RunState)
     assert {state for state, transition in TABLE if transition is Transition.CLAIM} == WAITING
     out_of_terminal = {(state, transition) for state, transition in TABLE if state in TERMINAL}
-    reopenings = {(state, Transition.REOPEN) for state in REOPENABLE}
+    reopenings = set(product(REOPENABLE, (Transition.REOPEN, Transition.RESTORE)))
     assert out_of_terminal == {*reopenings, (RunState.DEAD_LETTERED, Transition.CANCEL)}
     assert TERMINAL - {RunState.SUCCEEDED} == REOPENABLE
     assert all(TABLE[state, Transition.REOPEN] is RunState.QUEUED for state in REOPENABLE)

@@ -20,6 +20,7 @@ from actorjobs._store.schema.tables import WAITING_IN_HANDLER, metadata, waits
 from actorjobs._store.sql.migrate import read_identity, upgrade
 from tests.simulation.determinism import run_deterministically
 from tests.store.databases import admin_engine
+from tests.support.state_changes import check_state_changes, watch_connection
 
 T = TypeVar("T")
 Rows = list[tuple[Any, ...]]
@@ -57,6 +58,7 @@ class Sqlite:
         self._connection.begin()
         upgrade(self._connection)
         self._raw.commit()
+        watch_connection(self._raw)
         vars(self._engine).update(begin=self._begin)
 
     @contextmanager
@@ -95,7 +97,10 @@ class Sqlite:
             patch.setattr(
                 "actorjobs._store.store.check_schema", lambda database, *_, **__: database.read(read_identity)
             )
-            return run_deterministically(main)
+            try:
+                return run_deterministically(main)
+            finally:
+                check_state_changes()
 
     @asynccontextmanager
     async def session(self) -> AsyncGenerator[Session]:
