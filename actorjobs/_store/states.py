@@ -3,7 +3,7 @@
 - `finished_at` is set exactly while the run is finished.
 - `unique_digest` is cleared when the run ends without succeeding, which frees its unique key.
 - `partition_key` is cleared with a new due time, so that a claim places the run again.
-- `seq` grows each time the run starts to wait anew, so that a reader can tell its waits apart.
+- `seq` grows each time the run starts to wait again, so that a reader can tell its waits apart.
 
 Every update of a state or a due time takes its values from here, except in the statements
 that claim and settle runs, whose SQL differs by database. `_model.lifecycle.TABLE` has the
