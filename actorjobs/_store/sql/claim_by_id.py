@@ -8,8 +8,9 @@ from datetime import datetime
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._store.schema.connections import TextConnection
-from actorjobs._store.schema.tables import STARTED_DIGEST, WAITING_SQL
+from actorjobs._store.schema.tables import WAITING_SQL
 from actorjobs._store.sql.attempt_rows import CLAIMED_SQL, row_to_claim, waiting_row_to_claim
+from actorjobs._store.sql.claim_fragments import start_attempt_sql
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 
 
@@ -18,9 +19,7 @@ class ClaimById:
 
     def __init__(self, syntax: SqlSyntax) -> None:
         self._syntax = syntax
-        start = f"""UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at = :at,
-  claimed_by = :owner, attempted_at = NULL, progress = NULL,
-  unique_digest = {STARTED_DIGEST.format(id=syntax.id_text)}"""
+        start = f"UPDATE actorjobs_runs SET {start_attempt_sql(syntax.id_text, at=':at')}"
         # Filter by ID alone, or PostgreSQL may pick another index.
         locked_runs = f"FROM actorjobs_runs WHERE {syntax.in_ids} {syntax.skip_locked}"
         self._select = statement(syntax, f"SELECT {CLAIMED_SQL}, state {locked_runs}")
