@@ -272,9 +272,8 @@ def claim_script() -> str:
         sql = sql.replace(f":{name}", value)
     has_slot = "is_owned" if "is_owned" in sql else "is_ours"  # Older builds use the second name.
     sql = sql.replace("SELECT claimed.*", f"SELECT claimed.*, CAST({has_slot} AS int) AS has_slot")
-    # Older builds use the second name of each pair, or have no backoff.
-    initial = 1000 * getattr(dialect, "INITIAL_BACKOFF", getattr(dialect, "FIRST_PAUSE_SECONDS", 0))
-    maximum = 1000 * getattr(dialect, "MAX_BACKOFF", getattr(dialect, "LONGEST_PAUSE_SECONDS", 0))
+    initial = 1000 * dialect.CLAIM_BACKOFF.base
+    maximum = 1000 * dialect.CLAIM_BACKOFF.cap
     return rf"""{sql} \aset
 \if :has_slot = 0
   \set pause least(greatest(2 * :pause, {initial:.0f}), {maximum:.0f})

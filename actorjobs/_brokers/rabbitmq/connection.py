@@ -31,6 +31,7 @@ from pamqp.exceptions import AMQPInternalError
 from actorjobs._brokers.rabbitmq.replies import is_capacity_limit, is_channel_limit
 from actorjobs._brokers.rabbitmq.url import BrokerUrl
 from actorjobs._compat.amqp import channel_max, find_close_frame, is_own_connection
+from actorjobs._model.retry import Exponential
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._support.text import one_line
 from actorjobs._tasks import Background, Cancellation, guard_cancellation, start_task
@@ -49,8 +50,7 @@ FRAME_BUFFER_SIZE = 600
 
 The driver's default of 10 amounts to three messages, which a busy pool outpaces.
 """
-INITIAL_BACKOFF = 0.2
-MAX_BACKOFF = 5.0
+RECONNECT_BACKOFF = Exponential(0.2, cap=5, jitter=0)
 SETTLED_SECONDS = 10.0
 """The connection lifetime after which the reconnect backoff resets."""
 
@@ -457,8 +457,8 @@ class Session:
             self._attempted.set()
             if self._clock.monotonic() - started_at > SETTLED_SECONDS:
                 retries = 0
-            backoff = min(MAX_BACKOFF, INITIAL_BACKOFF * 2**retries)
-            retries = min(retries + 1, 10)
+            retries += 1
+            backoff = RECONNECT_BACKOFF.after(retries, self._random.random)
             # Jitter keeps many processes from reconnecting at the same time.
             await self._clock.sleep(self._random.uniform(backoff / 4, backoff))
 

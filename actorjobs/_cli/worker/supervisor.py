@@ -12,6 +12,7 @@ assert sys.platform != "win32"
 
 import logging
 import os
+import random
 import signal
 import time
 from collections.abc import Callable
@@ -24,13 +25,13 @@ from actorjobs._cli.worker.process import WorkerOptions, exit_status, freeze_gc,
 from actorjobs._cli.worker.systemd import SystemdNotifier
 from actorjobs._isolation.child.resource_limits import resident_memory
 from actorjobs._isolation.forking import find_fork_hazard
+from actorjobs._model.retry import Exponential
 from actorjobs._runtime.runtime import Runtime
 from actorjobs.errors import InvalidOption
 
 logger = logging.getLogger("actorjobs.worker")
 
-INITIAL_BACKOFF = 0.5
-MAX_BACKOFF = 30.0
+RESTART_BACKOFF = Exponential(0.5, cap=30, jitter=0)
 HEALTHY_AFTER_SECONDS = 30.0
 STARTUP_SECONDS = 5.0
 POLL_INTERVAL = 0.5
@@ -86,7 +87,7 @@ class _Slot:
     should_run: bool = True
     started_at: float = 0.0
     restart_at: float = 0.0
-    backoff: float = INITIAL_BACKOFF
+    deaths: int = 0
     has_answered: bool = False
     frozen_seconds: float = 0.0
 
@@ -179,11 +180,12 @@ class _Supervisor:
         if self._stop_requests or not slot.should_run or slot.is_stopping:
             return
         if time.monotonic() - slot.started_at > HEALTHY_AFTER_SECONDS:
-            slot.backoff = INITIAL_BACKOFF
+            slot.deaths = 0
+        slot.deaths += 1
+        backoff = RESTART_BACKOFF.after(slot.deaths, random.random)
         message = "Worker process %d died (status %d); restarting in %.1f s"
-        logger.error(message, slot.index + 1, status, slot.backoff)
-        slot.restart_at = time.monotonic() + slot.backoff
-        slot.backoff = min(slot.backoff * 2, MAX_BACKOFF)
+        logger.error(message, slot.index + 1, status, backoff)
+        slot.restart_at = time.monotonic() + backoff
 
     def _kill_frozen(self) -> None:
         """Kill the processes that have not answered a ping within the freeze timeout."""

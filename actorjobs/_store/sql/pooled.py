@@ -19,6 +19,7 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from actorjobs._compat.databases import get_transport
+from actorjobs._model.retry import Exponential
 from actorjobs._model.transaction import STORE_CONNECTION
 from actorjobs._store.sql.credentials import CREDENTIAL_OPTIONS, CredentialSource
 from actorjobs._store.sql.database import (
@@ -43,6 +44,7 @@ Connected: TypeAlias = Callable[[], AbstractContextManager[C]]
 
 POOL_SIZE = 10
 POOL_TIMEOUT_SECONDS = 10.0
+RETRY_BACKOFF = Exponential(0.02, jitter=0)
 RETRIES = 8
 SLOW_SECONDS = 1.0
 """The time after which a slow transaction releases its slot.
@@ -194,7 +196,7 @@ class PooledDatabase(Database):
                 slot.close()
                 for timer in timers:
                     timer.cancel()
-            await asyncio.sleep(random.uniform(0.001, 0.01 * 2**attempt))
+            await asyncio.sleep(random.uniform(0.001, RETRY_BACKOFF.after(attempt, random.random)))
         raise AssertionError("unreachable")
 
     def _release_slow_slot(self, slot: ExitStack, timers: list[asyncio.TimerHandle]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 import re
 import secrets
 import time
@@ -16,6 +17,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from actorjobs._model.principal import Via, acting_as
+from actorjobs._model.retry import Exponential
 from actorjobs._runtime.internals import get_store
 from actorjobs._runtime.runtime import Runtime, get_admin
 from actorjobs._store.admin.audit import truncate_name
@@ -26,8 +28,7 @@ logger = logging.getLogger("actorjobs.dashboard")
 
 MAX_COOKIES: Final = 20
 """The maximum number of session cookies that a browser keeps for the dashboards of a host."""
-INITIAL_DELAY_SECONDS: Final = 0.1
-MAX_DELAY_SECONDS: Final = 5.0
+INVALID_TOKEN_BACKOFF: Final = Exponential(0.1, cap=5, jitter=0)
 WINDOW_SECONDS: Final = 3600.0
 """The interval at which the counts of invalid tokens are reset."""
 MAX_TRACKED_CLIENTS: Final = 1000
@@ -145,7 +146,7 @@ class LoginThrottle:
         if self._waiting < MAX_DELAYED_REQUESTS:
             self._waiting += 1
             try:
-                await asyncio.sleep(min(INITIAL_DELAY_SECONDS * 2 ** min(count - 1, 20), MAX_DELAY_SECONDS))
+                await asyncio.sleep(INVALID_TOKEN_BACKOFF.after(count, random.random))
             finally:
                 self._waiting -= 1
 

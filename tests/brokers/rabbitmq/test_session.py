@@ -16,7 +16,7 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq import parse_broker_url
-from actorjobs._brokers.rabbitmq.connection import INITIAL_BACKOFF, MAX_BACKOFF, Connection, Session, Work
+from actorjobs._brokers.rabbitmq.connection import Connection, Session, Work
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import BrokerUnavailable
 from tests.brokers.pools import is_listening, notifier_of, quick
@@ -84,11 +84,11 @@ async def test_backoff_doubles_up_to_a_limit_with_jitter() -> None:
         await until(lambda clock=clock: len(clock.slept) >= 20)
         await session.stop()
         for number, delay in enumerate(clock.slept):
-            limit = min(MAX_BACKOFF, INITIAL_BACKOFF * 2**number)
+            limit = min(5, 0.2 * 2**number)
             assert limit / 4 <= delay <= limit
         delays.append(clock.slept[:20])
     assert not set(delays[0]) & set(delays[1])
-    assert max(delays[0] + delays[1]) > MAX_BACKOFF / 2
+    assert max(delays[0] + delays[1]) > 2.5
 
 
 async def test_connects_to_the_only_reachable_host(rabbitmq_server: str) -> None:

@@ -39,7 +39,7 @@ async def broker(url: str, sqlite_url: str, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(depth, "INTERVAL", 0.3)
     monkeypatch.setattr(depth, "LEASE_SECONDS", 1)
     monkeypatch.setattr(depth, "MAX_COUNTING_SHARE", 1)
-    monkeypatch.setattr(policies, "INITIAL_BACKOFF", policies.MAX_BACKOFF)
+    monkeypatch.setattr(policies, "BACKOFF", aj.Exponential(3600, jitter=0))
     monkeypatch.setattr(cleanup, "RECENT", timedelta(days=1))
     monkeypatch.setattr(confirms, "RECONNECT_TIMEOUT", TIMEOUT_SECONDS)
     async with open_broker(url, "default", sqlite_url) as broker:
@@ -103,7 +103,7 @@ async def test_restricted_queue_is_drained(
 async def test_full_queue_without_a_shortfall_recovers(
     node: Node, vhost: str, broker: Broker, set_policy: SetPolicy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(policies, "MAX_BACKOFF", 3)
+    monkeypatch.setattr(policies, "BACKOFF", aj.Exponential(3, cap=3, jitter=0))
     monkeypatch.setattr(policies, "TRIAL_SECONDS", 3)
     async with broker.runtime() as worker:
         await dispatch(worker, 50)
