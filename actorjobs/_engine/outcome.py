@@ -8,10 +8,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeAlias
+from datetime import datetime
+from typing import Any, TypeAlias
 
 from actorjobs._codec import clear_frames, truncate_error
 from actorjobs._codec.encryption import MISSING_KEY_DELAY
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.handler.context import JobContext, get_internals
+from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import Retry, UncountedFailure, exceeds_max_elapsed, find_pause, sole_error, to_timeout
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
@@ -78,6 +82,26 @@ class RetryBudget:
         if exceeds_max_elapsed(self.retry, self.elapsed, delay):
             return replace(permanent_failure(error, outcome), is_exhausted=True)
         return AttemptResult(outcome=outcome, delay=delay, error=truncate_error(error))
+
+
+def build_budget(
+    definition: Definition,
+    claim: Claim,
+    ctx: JobContext[Any],
+    *,
+    retry: Retry,
+    random: Callable[[], float],
+    retrying_since: datetime,
+    now: datetime,
+) -> RetryBudget:
+    """Build the budget of an attempt that has failed, in a worker, in a child process, or inline."""
+    return RetryBudget(
+        retry=retry,
+        backoff_override=lambda failures, error: definition.backoff_override(failures, error, claim.constructor_args),
+        random=random,
+        failures=claim.failures,
+        elapsed=(now - get_internals(ctx).failing_since(retrying_since)).total_seconds(),
+    )
 
 
 def permanent_failure(error: BaseException, outcome: Outcome = Outcome.FAILED) -> AttemptResult:

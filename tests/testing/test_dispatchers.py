@@ -198,3 +198,22 @@ def test_expected_values_are_serialized_as_in_a_dispatch() -> None:
     recorded.assert_dispatched(receipt, {"order": order, "total": 6}, times=0)
     with pytest.raises(aj.InvalidOption, match="Did you mean 'queue'"):
         recorded.assert_dispatched(receipt, times=0, qeue="default")
+
+
+async def test_link_is_dead_lettered_if_the_previous_result_makes_its_payload_invalid() -> None:
+    @aj.job("nest")
+    async def nest() -> Any:
+        value: Any = 1
+        for _ in range(32):
+            value = [value]
+        return value
+
+    @aj.job("take")
+    async def take(value: Any) -> None: ...
+
+    errors: list[tuple[type[BaseException], str]] = []
+    with InlineDispatcher(jobs=[nest, take], on_error=lambda error, job: errors.append((type(error), job))):
+        handle = await aj.chain(nest.step(), take.step()).dispatch()
+        with pytest.raises(aj.errors.RunFailed, match="dead-lettered: PayloadInvalid"):
+            await handle.result()
+    assert errors == [(aj.errors.PayloadInvalid, "take")]
