@@ -11,7 +11,7 @@ from sqlalchemy import NullPool, create_engine
 from actorjobs._store.sql.migrate import REVISIONS, current_version, upgrade
 from tests.cli.conftest import Cli
 from tests.project.compatibility.next_release import add_next_migration
-from tests.store.databases import create_unreleased_file
+from tests.store.databases import create_incompatible_file
 
 
 def create_database(version: str | None, directory: Path) -> str:
@@ -55,15 +55,15 @@ def test_diagnostic_commands_do_not_migrate(
 
 @pytest.mark.slow_variants
 @pytest.mark.parametrize("command", ["db upgrade", "db check", "worker --burst", "runs list", "check", "doctor"])
-def test_unreleased_schema_is_rejected_and_left_unchanged(
+def test_incompatible_schema_is_rejected_and_left_unchanged(
     cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     path = tmp_path / "old.db"
-    monkeypatch.setenv("ACTORJOBS_STORE_URL", create_unreleased_file(path))
+    monkeypatch.setenv("ACTORJOBS_STORE_URL", create_incompatible_file(path))
     before = path.read_bytes()
     status, output, errors = cli(*command.split())
     assert status == 1
-    assert "version 0011, which is from an unreleased build" in output + errors
+    assert "version 99990101, which no longer supports it" in output + errors
     assert path.read_bytes() == before
 
 

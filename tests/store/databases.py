@@ -64,22 +64,22 @@ def migrated_file(path: Path) -> Path:
     return path
 
 
-UNRELEASED_SCHEMA_ERROR = r"20270102 or later.* version 0011, which is from an unreleased build.* an empty database"
+INCOMPATIBLE_SCHEMA_ERROR = r"version 99990101, which no longer supports it. Upgrade the actorjobs package"
 
 
-def create_unreleased_schema(connection: Connection) -> None:
-    """Create tables whose version is older than the first migration."""
+def create_incompatible_schema(connection: Connection) -> None:
+    """Create tables of a later release that no longer supports this one."""
     upgrade(connection)
-    connection.execute(text("UPDATE actorjobs_schema SET version_num = '0011'"))
-    connection.execute(text("UPDATE actorjobs_identity SET oldest_compatible = '0011'"))
+    connection.execute(text("UPDATE actorjobs_schema SET version_num = '99990101'"))
+    connection.execute(text("UPDATE actorjobs_identity SET oldest_compatible = '99990101'"))
 
 
-def create_unreleased_file(path: Path) -> str:
-    """Create a SQLite store of an unreleased build, and return its URL."""
+def create_incompatible_file(path: Path) -> str:
+    """Create a SQLite store with an incompatible schema, and return its URL."""
     engine = create_engine(f"sqlite:///{path}")
     with engine.begin() as connection:
         connection.execute(text("PRAGMA journal_mode = WAL"))  # As in every store that a runtime has opened.
-        create_unreleased_schema(connection)
+        create_incompatible_schema(connection)
     engine.dispose()
     return f"sqlite:///{path}"
 

@@ -15,7 +15,7 @@ import django
 import pytest
 
 import actorjobs as aj
-from tests.store.databases import UNRELEASED_SCHEMA_ERROR, create_database, create_unreleased_file, drop_database
+from tests.store.databases import INCOMPATIBLE_SCHEMA_ERROR, create_database, create_incompatible_file, drop_database
 from tests.support import ROOT
 
 HERE = __package__
@@ -155,11 +155,11 @@ def test_data_migration_can_enqueue_on_a_new_database(server_url: str, tmp_path:
 
 
 @pytest.mark.slow
-def test_migrate_rejects_an_unreleased_schema_and_leaves_it_unchanged(tmp_path: Path) -> None:
+def test_migrate_rejects_an_incompatible_schema_and_leaves_it_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "django.db"
-    url = create_unreleased_file(path)
+    url = create_incompatible_file(path)
     before = path.read_bytes()
-    with pytest.raises(AssertionError, match=f"SchemaOutdated: .*{UNRELEASED_SCHEMA_ERROR}"):
+    with pytest.raises(AssertionError, match=f"SchemaOutdated: .*{INCOMPATIBLE_SCHEMA_ERROR}"):
         manage(url, "migrate")
     assert path.read_bytes() == before
 

@@ -23,10 +23,10 @@ from tests.project.compatibility.next_release import NEXT, add_next_migration
 from tests.project.compatibility.schemas import build_schema, describe_schema
 from tests.store.conformance.support import envelope, insert_runs
 from tests.store.databases import (
-    UNRELEASED_SCHEMA_ERROR,
+    INCOMPATIBLE_SCHEMA_ERROR,
     Stores,
     create_database,
-    create_unreleased_schema,
+    create_incompatible_schema,
     drop_database,
     migrated_file,
 )
@@ -126,18 +126,18 @@ async def test_upgrade_can_be_reverted(
     assert downgraded == await build_schema(every_server or "sqlite", partial(upgrade, revision=REVISIONS[0]))
 
 
-async def test_unreleased_schema_is_rejected_and_left_unchanged(empty_urls: list[str], stores: Stores) -> None:
+async def test_incompatible_schema_is_rejected_and_left_unchanged(empty_urls: list[str], stores: Stores) -> None:
     url = empty_urls[0]
     store = await stores.create(url)
     async with store.engine.begin() as connection:
-        await connection.run_sync(create_unreleased_schema)
+        await connection.run_sync(create_incompatible_schema)
         before = await connection.run_sync(lambda connection: set(describe_schema(connection)))
 
     for attempt in (store.check_schema, store.migrate, aj.Runtime(store=url).open):
-        with pytest.raises(aj.errors.SchemaOutdated, match=UNRELEASED_SCHEMA_ERROR):
+        with pytest.raises(aj.errors.SchemaOutdated, match=INCOMPATIBLE_SCHEMA_ERROR):
             await attempt()
 
-    assert await store.schema_version() == "0011"
+    assert await store.schema_version() == "99990101"
     async with store.engine.connect() as connection:
         assert await connection.run_sync(lambda connection: set(describe_schema(connection))) == before
-        assert await connection.scalar(text("SELECT oldest_compatible FROM actorjobs_identity")) == "0011"
+        assert await connection.scalar(text("SELECT oldest_compatible FROM actorjobs_identity")) == "99990101"
