@@ -88,7 +88,11 @@ class Crew:
     def _start_actor(self, position: int) -> PoolActor:
         index = self.first_index + position
         predecessors: list[PoolActor] = []
-        # The actor for a lent slot must not wait, because its predecessor may be the lender.
+        # A new actor normally waits until the retired actors with its index have stopped, so that two
+        # instances never hold the same resource. The actor for a lent slot cannot. Suppose that a pool
+        # shrinks from two actors to one while the second is stuck in a thread that ignores its timeout.
+        # That actor is retired, but still running, and it lends its slot. The actor that starts for the
+        # loan gets the same index, so it would wait for the very thread that it has to stand in for.
         if position < self._size:
             predecessors = [actor for actor in self._retired if actor.index == index]
         actor = self.new_actor(self, index, predecessors)

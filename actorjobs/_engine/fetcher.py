@@ -177,7 +177,9 @@ class Fetcher:
         self.candidates.changed.set()
         self.task.retire()
         await self.task.wait_stopped()
-        await self.wait_for_claim()  # `claim_by_id` runs in another task.
+        # `claim_by_id` runs in another task, which may have sent its claim just before `is_stopping` was set.
+        # Without this wait, its runs could arrive after the pool has stopped, and stay claimed until a rescue.
+        await self.wait_for_claim()
 
     async def wait_for_claim(self) -> None:
         """Wait for the end of any claim that is in flight."""

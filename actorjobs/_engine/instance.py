@@ -162,7 +162,10 @@ class LocalInstance:
             # After `stop`, the caller is waiting for this task instead of the start.
             return failure if self._is_stopping and failure is not CANCELED else None
         await self._answer_checks()
-        if self._is_closed:  # A replacement may already be using the resource.
+        # A hook that hangs makes the pool give up on this instance, close it, and start a replacement.
+        # If the hook then returns after all, `on_stop` would release a resource that the replacement
+        # may already be using.
+        if self._is_closed:
             return None
         self._interruption.withdraw()
         failure = await self._call_with_hooks(partial(self._call, self.actor.on_stop))
