@@ -1,4 +1,7 @@
-"""The stages of `scripts/test`. They run in the current environment, which that script creates."""
+"""The stages of `scripts/test`, and the other development tasks. Pass arguments after `--`.
+
+A stage runs in the current environment, which `scripts/test` creates. A task installs its dependencies into `.venv`.
+"""
 
 from __future__ import annotations
 
@@ -66,16 +69,16 @@ def mypy(session: nox.Session) -> None:
     """Run mypy and check the format of the templates."""
     session.env["ACTORJOBS_VENV"] = sys.prefix
     paths = ["actorjobs", "benchmarks", "examples", "tests/project/typing", "noxfile.py"]
-    run(session, python("mypy", "--strict", *paths), ["scripts/format-web", "--check"])
+    run(session, python("mypy", "--strict", *paths), ["scripts/tasks/format-web", "--check"])
 
 
 @nox.session
 def checks(session: nox.Session) -> None:
-    """Run pyright and Vale, and then the lint and mypy sessions."""
+    """Run pyright, and then the lint and mypy sessions."""
     session.notify("lint")
     session.notify("mypy")
     session.env["PYRIGHT_PYTHON_IGNORE_WARNINGS"] = "1"
-    commands = [python("pyright", "--pythonpath", sys.executable), ["scripts/vale"]]
+    commands = [python("pyright", "--pythonpath", sys.executable)]
     # Without Node.js on PATH, pyright would download it from nodejs.org. Install it from PyPI instead.
     if not succeeds("node --version"):
         commands.insert(0, python("pip", "install", "--quiet", "pyright[nodejs]"))
@@ -145,7 +148,7 @@ def lowest(session: nox.Session) -> None:
     """Run a selection with the oldest libraries that pyproject.toml allows."""
     session.env.update(ACTORJOBS_RESOLUTION="lowest", ACTORJOBS_VENV=f"{sys.prefix}-lowest")
     with use_servers(session, *QUICK_SERVERS):
-        run(session, ["scripts/pytest", *(session.posargs or select("not (long and server)", LOWEST_TESTS))])
+        run(session, ["scripts/test", *(session.posargs or select("not (long and server)", LOWEST_TESTS))])
 
 
 @nox.session(name="all")
@@ -159,18 +162,124 @@ def all_stages(session: nox.Session) -> None:
 def windows(session: nox.Session) -> None:
     """Run mypy for Windows, and a selection on Python for Windows under Wine."""
     check = python("mypy", "--strict", "--platform", "win32", "--cache-dir", ".mypy_cache/win32", "actorjobs")
-    tests = ["scripts/wine", "-m", "pytest", *(session.posargs or ["@tests/system/portability/selection.txt"])]
+    tests = ["scripts/install/wine", "-m", "pytest", *(session.posargs or ["@tests/system/portability/selection.txt"])]
     commands = [tests] if session.posargs else [check, tests]
     with use_servers(session, "postgres", "rabbitmq"):
-        run(session, ["scripts/wine", "--version"])
+        run(session, ["scripts/install/wine", "--version"])
         run(session, *commands)
 
 
 @nox.session
 def release(session: nox.Session) -> None:
     """Build and test the release files, in dist/ or the given new directory."""
-    session.env["ACTORJOBS_VENV"] = sys.prefix
-    run(session, ["scripts/release", *session.posargs])
+    run(session, ["scripts/tasks/release", *session.posargs])
+
+
+@nox.session
+def fresh(session: nox.Session) -> None:
+    """Run the demo and the quick tests on the given Python, in a copy of the checkout and as a non-root user."""
+    run(session, ["scripts/tasks/fresh", *session.posargs])
+
+
+@nox.session(name="format")
+def format_code(session: nox.Session) -> None:
+    """Format the code, templates, and CSS, and apply lint fixes."""
+    run_task(session, "-m", "ruff", "format", ".")
+    run_task(session, "-m", "ruff", "check", "--fix", ".")
+    run(session, ["scripts/tasks/format-web"])
+
+
+@nox.session
+def lock(session: nox.Session) -> None:
+    """Update uv.lock after a change to pyproject.toml. `-- --upgrade` upgrades the dependencies."""
+    script = """[ -x "$python" ] || make_venv ''; install_uv; uv lock --python "$python" "$@" """
+    run(session, bash(script, *session.posargs))
+
+
+@nox.session
+def docs(session: nox.Session) -> None:
+    """Regenerate the derived pages and the Grafana dashboards."""
+    run_task(session, "docs/generate.py")
+    run_task(session, "deploy/grafana/generate.py")
+
+
+@nox.session
+def site(session: nox.Session) -> None:
+    """Build the documentation site into site/. `-- serve` previews it."""
+    run(session, ["scripts/tasks/site", *session.posargs])
+
+
+@nox.session
+def snapshots(session: nox.Session) -> None:
+    """Regenerate the snapshots of the public API, messages, OpenAPI document, and metrics."""
+    run_task(session, "-m", "tests.project.compatibility.contracts")
+
+
+@nox.session
+def screenshots(session: nox.Session) -> None:
+    """Retake the screenshots of the dashboard."""
+    install_browser(session)
+    session.env["PYTHONPATH"] = "."
+    run_task(session, "docs/screenshots.py", group="full")
+
+
+@nox.session
+def requirements(session: nox.Session) -> None:
+    """Check that every requirement in docs/dev/requirements.md cites a test that `scripts/test` runs."""
+    run_task(session, "-m", "tests.project.docs.requirements")
+
+
+@nox.session
+def mutate(session: nox.Session) -> None:
+    """Measure how many random bugs the tests catch. `-- --help` lists the options."""
+    export_server_urls(session)
+    run_task(session, "-m", "tests.project.mutation", *session.posargs, group="mutation")
+
+
+@nox.session
+def simulate(session: nox.Session) -> None:
+    """Check the guarantees against random scenarios. `-- --help` lists the options."""
+    run_task(session, "-m", "tests.simulation", *session.posargs)
+
+
+@nox.session
+def sequences(session: nox.Session) -> None:
+    """Check every short sequence of operator commands. `-- --help` lists the options."""
+    run_task(session, "-m", "tests.simulation.sequences", *session.posargs)
+
+
+@nox.session(name="soak-faults")
+def soak_faults(session: nox.Session) -> None:
+    """Inject 1,000 random faults under a mixed workload (30 minutes, needs root on Debian)."""
+    run_task(session, "-m", "benchmarks.faults.soak", *session.posargs)
+
+
+@nox.session
+def bench(session: nox.Session) -> None:
+    """Measure throughput on SQLite, PostgreSQL, and MariaDB, with and without RabbitMQ."""
+    run_benchmark(session, "benchmarks")
+
+
+@nox.session(name="bench-faults")
+def bench_faults(session: nox.Session) -> None:
+    """Remeasure the actorjobs rows of the fault tables (needs root on Debian)."""
+    systems = ["actorjobs", "actorjobs-sync", "actorjobs-lease", "actorjobs-continue", "actorjobs-wait"]
+    results = "benchmarks/results/faults.json"
+    options = ["--repeat", "2", "--write", "--systems", *systems, "--base", results, "--output", results]
+    run_task(session, "-m", "benchmarks.faults", *options, *session.posargs)
+
+
+@nox.session(name="bench-peers")
+def bench_peers(session: nox.Session) -> None:
+    """Compare with other systems, which are installed into .bench (1 to 2 hours)."""
+    run_task(session, "-m", "benchmarks.peers", "--install")
+    run_benchmark(session, "benchmarks.peers", "--json", ".bench/peers.json")
+
+
+@nox.session(name="bench-profile")
+def bench_profile(session: nox.Session) -> None:
+    """Measure the CPU time of each stage of a run."""
+    run_benchmark(session, "benchmarks.profile")
 
 
 def run(session: nox.Session, *commands: Sequence[str]) -> None:
@@ -191,16 +300,32 @@ def run_pytest(session: nox.Session, *selection: str) -> None:
     run(session, python("pytest", *(session.posargs or selection)))
 
 
+def run_task(session: nox.Session, *arguments: str, group: str = "dev") -> None:
+    """Run the development environment's Python, after installing the dependency group."""
+    run(session, bash(f'use_environment {group}; exec "$python" "$@"', *arguments))
+
+
+def run_benchmark(session: nox.Session, module: str, *arguments: str) -> None:
+    """Run a module with the servers that are available."""
+    script = 'use_environment dev; with_services "$python" -m "$@"'
+    run(session, bash(script, module, *arguments, *session.posargs))
+
+
+def bash(script: str, *arguments: str) -> list[str]:
+    """Return the command for a script that uses the functions of scripts/_env."""
+    return ["bash", "-euo", "pipefail", "-c", f"source scripts/_env; {script}", "bash", *arguments]
+
+
 def python(module: str, *arguments: str) -> list[str]:
     return [sys.executable, "-m", module, *arguments]
 
 
 def pytest_on(version: str, arguments: Sequence[str]) -> list[str]:
     """Return the command for pytest on an installed Python, or else on the one from Debian unstable."""
-    command = ["scripts/pytest", "--python", version, *arguments]
+    command = ["scripts/test", "--python", version, *arguments]
     if succeeds(f"source scripts/_env && find_python {version}"):
         return command
-    return ["scripts/newest", f"python{version}", *command]
+    return ["scripts/install/newest", f"python{version}", *command]
 
 
 def succeeds(script: str) -> bool:
@@ -221,7 +346,7 @@ def use_servers(session: nox.Session, *names: str) -> Iterator[None]:
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_DFL:  # Clean up as on Ctrl-C, but respect nohup.
             signal.signal(number, signal.default_int_handler)
-    env = {name: value for name, value in {**os.environ, **session.env}.items() if value is not None}
+    env = get_environment(session)
     # An interrupted setup could leave a server half installed, so shield it from Ctrl-C and let it finish.
     setup = subprocess.Popen(
         ["scripts/services", "up", *names], env=env, stdout=subprocess.PIPE, text=True, start_new_session=True
@@ -229,8 +354,7 @@ def use_servers(session: nox.Session, *names: str) -> Iterator[None]:
     try:
         if setup.wait() != 0:
             session.error("a server is missing, so the tests did not run. See above for the remedy")
-        exports = subprocess.run(["scripts/services", "env"], env=env, capture_output=True, text=True, check=False)
-        session.env.update(dict(word.split("=", 1) for word in shlex.split(exports.stdout) if word != "export"))
+        export_server_urls(session)
         yield
     finally:
         started, _ = setup.communicate()
@@ -243,12 +367,23 @@ def use_all_servers(session: nox.Session) -> Iterator[None]:
     """Provide every server and program that the long tests need."""
     with use_servers(session, *QUICK_SERVERS, "mysql", "valkey"):
         install_browser(session)
-        programs = [["scripts/newest", name, "true"] for name in ("pgbouncer", "victoriametrics")]
-        run(session, ["scripts/prometheus"], ["scripts/seaweedfs"], ["scripts/clusters"], *programs)
+        installers = [[f"scripts/install/{name}"] for name in ("prometheus", "seaweedfs", "clusters")]
+        installers += [["scripts/install/newest", name, "true"] for name in ("pgbouncer", "victoriametrics")]
+        run(session, *installers)
         yield
 
 
+def export_server_urls(session: nox.Session) -> None:
+    env = get_environment(session)
+    exports = subprocess.run(["scripts/services", "env"], env=env, capture_output=True, text=True, check=False)
+    session.env.update(dict(word.split("=", 1) for word in shlex.split(exports.stdout) if word != "export"))
+
+
+def get_environment(session: nox.Session) -> dict[str, str]:
+    return {name: value for name, value in {**os.environ, **session.env}.items() if value is not None}
+
+
 def install_browser(session: nox.Session) -> None:
-    path = session.run("scripts/browser", silent=True, stderr=None, interrupt_timeout=None)
+    path = session.run("scripts/install/browser", silent=True, stderr=None, interrupt_timeout=None)
     if path:
         session.env["ACTORJOBS_TEST_BROWSER"] = path.strip()

@@ -1,4 +1,4 @@
-"""Take the dashboard screenshots: `make screenshots`.
+"""Take the dashboard screenshots: `nox -s screenshots`.
 
 The data comes from teashop.py. This takes three minutes and requires Chromium.
 """

@@ -27,7 +27,7 @@ jobs:
       - uses: actions/setup-python@v7.0.0
         with:
           python-version: ${{ matrix.python }}
-      - run: scripts/fresh ${{ matrix.python }}
+      - run: scripts/tasks/fresh ${{ matrix.python }}
 
   sqlite:
     strategy:

@@ -28,7 +28,7 @@ jobs:
           python-version: |
             3.15
             3.11
-      - run: scripts/release
+      - run: scripts/tasks/release
       - name: Check that the tag matches the version
         run: ls "dist/actorjobs-${GITHUB_REF_NAME#v}.tar.gz"
       - uses: actions/upload-artifact@v7.0.1

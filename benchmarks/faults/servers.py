@@ -1,6 +1,7 @@
 """Private PostgreSQL, RabbitMQ and Valkey servers that can be killed, wiped and restarted.
 
-`scripts/services` runs the servers. RabbitMQ and Valkey come from `scripts/newest`,
+`scripts/services` runs the servers. RabbitMQ and Valkey come from
+`scripts/install/newest`,
 which requires root on Debian.
 """
 

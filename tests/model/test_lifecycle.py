@@ -31,7 +31,7 @@ DOCS = ROOT / "docs"
 
 def test_the_diagram_is_not_stale() -> None:
     generate = runpy.run_path(str(DOCS / "generate.py"))
-    assert generate["PAGE"].read_text(encoding="utf-8") == generate["lifecycle"](), "run `make docs`"
+    assert generate["PAGE"].read_text(encoding="utf-8") == generate["lifecycle"](), "run `nox -s docs`"
 
 
 @pytest.mark.parametrize(("state", "transition"), list(product(RunState, Transition)))

@@ -18,11 +18,11 @@ from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_SECONDS
 
 INSTALLED = ROOT / ".services" / "seaweedfs" / "bin"
-NO_SEAWEEDFS = "SeaweedFS is not installed. Run scripts/seaweedfs, then try again."
+NO_SEAWEEDFS = "SeaweedFS is not installed. Run scripts/install/seaweedfs, then try again."
 
 
 def find_seaweedfs() -> str | None:
-    """Find the executable on PATH, or where scripts/seaweedfs installed it."""
+    """Find the executable on PATH, or where scripts/install/seaweedfs installed it."""
     return shutil.which("weed", path=os.pathsep.join([os.environ.get("PATH", ""), str(INSTALLED)]))
 
 

@@ -1,4 +1,4 @@
-"""Render the contracts that a release must keep. `make snapshots` writes them to `snapshots/`."""
+"""Render the contracts that a release must keep. `nox -s snapshots` writes them to `snapshots/`."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from actorjobs._store.sql.migrate import MIGRATIONS
 
 RELEASES = Path(__file__).with_name("releases")
 
-# These are not snapshots, so that `make snapshots` cannot accept a change. Only add lines.
+# These are not snapshots, so that `nox -s snapshots` cannot accept a change. Only add lines.
 CHECKSUMS = {
     "versions/20270102_initial.py": "fdc4b6f17ae06085eacb334f4aba19136cd4372da4aef8ea5f484298743bdb22",
     "versions/20270105_release_0_3.py": "7e98b0026c04c574e40ef38651f8be34d9be908a39cbaf25a230b6f47585018d",

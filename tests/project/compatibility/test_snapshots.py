@@ -57,7 +57,7 @@ def test_contract_matches_its_snapshot(name: str) -> None:
     actual = CONTRACTS[name]().splitlines()
     if actual != expected:
         diff = "\n".join(difflib.unified_diff(expected, actual, name, "this checkout", lineterm=""))
-        advice = "If docs/dev/compatibility.md allows this change, run `make snapshots`."
+        advice = "If docs/dev/compatibility.md allows this change, run `nox -s snapshots`."
         pytest.fail(f"{diff}\n\n{advice}", pytrace=False)
 
 

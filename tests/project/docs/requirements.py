@@ -1,7 +1,7 @@
 """Check docs/dev/requirements.md against the tests that pytest collects.
 
 A test is cited where it is defined, as `path.py::test_name` or `path.py::Class::test_name`.
-Run this module with `scripts/requirements`.
+Run this module with `nox -s requirements`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The documentation site. `scripts/docs` itself fails on a broken link."""
+"""The documentation site. `nox -s site` itself fails on a broken link."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ pytestmark = pytest.mark.long
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("site")
-    command = [ROOT / "scripts" / "docs", "--site-dir", directory]
+    command = [ROOT / "scripts" / "tasks" / "site", "--site-dir", directory]
     build = subprocess.run(
         command, env=os.environ | {"ACTORJOBS_VENV": sys.prefix}, capture_output=True, text=True, check=False
     )

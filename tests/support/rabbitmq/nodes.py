@@ -28,7 +28,7 @@ from tests.support.rabbitmq.certificates import Pair
 
 PROGRAMS = Path("/usr/lib/rabbitmq/bin")
 IS_NEWEST = bool(os.environ.get("ACTORJOBS_NEWEST"))
-NEWEST = ROOT / "scripts" / "newest"
+NEWEST = ROOT / "scripts" / "install" / "newest"
 COMMAND_PREFIX = (str(NEWEST), "rabbitmq") if IS_NEWEST else ()
 """The command prefix that selects the latest RabbitMQ instead of the installed version."""
 USER = "actorjobs"

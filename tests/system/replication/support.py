@@ -18,7 +18,7 @@ from actorjobs._store.store import open_store
 from actorjobs._support.clock import SystemClock
 from tests.support.waiting import until
 
-NO_CLUSTERS = "Patroni, etcd, Pgpool-II, or Galera is not installed. Run `scripts/clusters` as root on Debian."
+NO_CLUSTERS = "Patroni, etcd, Pgpool-II, or Galera is not installed. Run `scripts/install/clusters` as root on Debian."
 GALERA = Path("/usr/lib/galera/libgalera_smm.so")
 PATH = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin"])
 

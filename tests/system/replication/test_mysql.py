@@ -19,7 +19,7 @@ from tests.system.replication.support import GALERA, Servers, diagnose_replicati
 
 pytestmark = pytest.mark.long
 
-NEWEST_MYSQL = [str(ROOT / "scripts" / "newest"), "mysql"]
+NEWEST_MYSQL = [str(ROOT / "scripts" / "install" / "newest"), "mysql"]
 STATE_TRANSFER = """#!/bin/sh
 case "$*" in *"--role joiner"*)
   echo "ready 127.0.0.1:1"

@@ -20,9 +20,11 @@ from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_SECONDS
 
 UNPACKED = ROOT / ".services" / "prometheus" / "usr" / "bin"
-NO_PROMETHEUS = "Prometheus is not installed. Run scripts/prometheus, then try again."
+NO_PROMETHEUS = "Prometheus is not installed. Run scripts/install/prometheus, then try again."
 VICTORIAMETRICS = Path("/var/cache/actorjobs/newest/victoriametrics")
-NO_VICTORIAMETRICS = "VictoriaMetrics is not installed. Run `scripts/newest victoriametrics true` as root on Debian."
+NO_VICTORIAMETRICS = (
+    "VictoriaMetrics is not installed. Run `scripts/install/newest victoriametrics true` as root on Debian."
+)
 
 
 @dataclass(frozen=True)
@@ -34,7 +36,7 @@ class Programs:
 
 
 def find_programs() -> Programs | None:
-    """Find the executables on PATH, or where scripts/prometheus unpacked them."""
+    """Find the executables on PATH, or where scripts/install/prometheus unpacked them."""
     path = os.pathsep.join([os.environ.get("PATH", ""), str(UNPACKED)])
     prometheus, promtool = (shutil.which(name, path=path) for name in ("prometheus", "promtool"))
     return None if prometheus is None or promtool is None else Programs(prometheus, promtool)
