@@ -29,7 +29,7 @@ Every operation follows these rules:
   in the database, and SQLite and MySQL silently find no match between bytes and text.
   In SQLAlchemy expressions, the types in `schema/columns.py` convert them. To compare
   an ID column with a text column, use `id_text`.
-- Keep plans cacheable. PostgreSQL plans a prepared statement for every execution while
+- Keep plans cacheable. PostgreSQL 18 replans a prepared statement for each execution while
   its actual values look cheaper than average ones, so `among` and the statements in
   `backends/postgres/` hide values in a subquery. Add each frequent operation to
   `tests/store/growth/test_plan_cache.py`.

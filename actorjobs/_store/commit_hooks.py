@@ -98,6 +98,7 @@ def _listen() -> None:
 
     event.listen(Session, "after_commit", _on_commit)
     event.listen(Session, "after_soft_rollback", _on_rollback)
+    # In SQLAlchemy 2.1, closing a session rolls back, but fires only this event.
     event.listen(Session, "after_transaction_end", _on_transaction_end)
 
 

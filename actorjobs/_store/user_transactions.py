@@ -235,7 +235,7 @@ class UserTransactions:
             self._verified_engines.pop(connection.engine, None)  # The schema may have been renamed.
             errors = self._context.backend.errors
             if errors.code(error) not in errors.retryable:
-                # SQLAlchemy ignores a function that it has registered before, even if that has already fired.
+                # SQLAlchemy 2.1 ignores a function that it has registered before, even if that has already fired.
                 event.listen(connection, "commit", partial(_fail_if_aborted), once=True)
                 raise
             # Otherwise, the caller's commit would succeed without saving anything.

@@ -1,8 +1,7 @@
 """Private PostgreSQL, RabbitMQ and Valkey servers that can be killed, wiped and restarted.
 
 `scripts/services` runs the servers. RabbitMQ and Valkey come from
-`scripts/install/newest`,
-which requires root on Debian.
+`scripts/install/newest`, which requires root on Debian.
 """
 
 from __future__ import annotations

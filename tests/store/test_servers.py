@@ -534,7 +534,7 @@ async def test_canceled_callers_leak_no_connection(store: Store, admin: AsyncEng
         async with admin.connect() as connection:
             if await query_sessions(connection, query) == [0]:
                 break
-        await asyncio.sleep(0.15)  # InnoDB refreshes its transaction list only after 0.1 s without a read.
+        await asyncio.sleep(0.15)  # MySQL 9.5 refreshes its transaction list only after 0.1 s without a read.
 
 
 @pytest.mark.parametrize("isolation", ["READ COMMITTED", "REPEATABLE READ"])

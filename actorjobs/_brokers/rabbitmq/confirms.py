@@ -102,7 +102,7 @@ class ConfirmedPublisher(Generic[ChannelT]):
             PublishRejected: The user lacks permission, or the connection is blocked.
             BrokerUnavailable: The message was not confirmed, but may have been stored.
         """
-        # The driver matches a returned message to its publish by ID. If two with the
+        # aiormq 7.2 matches a returned message to its publish by ID. If two with the
         # same ID were in flight, one could be reported as stored although it was not.
         async with self._message_locks.setdefault(message_id, asyncio.Lock()):
             try:

@@ -61,7 +61,7 @@ def exit_now(status: int) -> NoReturn:
 def flush_open_files() -> None:
     """Flush all files that the application has left open.
 
-    At exit, Python flushes only the files that it frees. That excludes objects frozen
+    At exit, Python 3.14 flushes only the files that it frees. That excludes objects frozen
     by `gc.freeze()` and globals of a module that a function still references.
     """
     gc.unfreeze()

@@ -124,7 +124,7 @@ class Parent:
 
     def spawn(self, index: int, arguments: Sequence[str]) -> int:
         """Spawn `actorjobs` with these arguments and return the child's PID."""
-        # os.posix_spawn cannot start a session if Python was built for an old glibc, as on conda-forge.
+        # os.posix_spawn cannot start a session if Python was built for an old glibc, as conda-forge's 3.12 is.
         process = subprocess.Popen(
             [*COMMAND, *arguments],
             env=os.environ | build_child_variables(),

@@ -91,8 +91,8 @@ class PooledDatabase(Database):
     """The base class for database servers, whose subclasses supply the error codes.
 
     The driver's coroutines are awaited in greenlets, as in SQLAlchemy's `AsyncEngine`.
-    That class is avoided because it imports the ORM, which would take several megabytes
-    in every worker.
+    That class is avoided because in SQLAlchemy 2.1 it imports the ORM, which would take
+    several megabytes in every worker.
     """
 
     errors: ErrorCodes

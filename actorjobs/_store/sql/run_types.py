@@ -23,7 +23,7 @@ from actorjobs._store.schema.typed_row import TypedRow
 RUN_COLUMNS = [sys.intern(f"{column.name}") for column in runs.c]
 """The column names of the runs table, as interned strings.
 
-SQLAlchemy uses a subclass of `str` for names. Such names are slow as keyword arguments,
+SQLAlchemy 2.1 uses a subclass of `str` for names. They are slow as keyword arguments,
 because Python compares each of them with every parameter name.
 """
 

@@ -67,7 +67,8 @@ async def export_baseline(provider: MeterProvider | None) -> None:
 def _find_flushes(provider: MeterProvider) -> Sequence[Flush]:
     if id(provider) in _flushes:
         return _flushes[id(provider)]
-    # A flushed Prometheus reader serves duplicate series in its next scrape, and a provider does not list its readers.
+    # A flushed Prometheus reader (exporter 0.67b1) serves duplicate series in its next scrape,
+    # and a provider does not list its readers.
     if "opentelemetry.exporter.prometheus" in sys.modules:
         return []
     flush = getattr(provider, "force_flush", None)  # This method is part of the SDK, but not of the API.

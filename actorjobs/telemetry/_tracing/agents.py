@@ -26,7 +26,7 @@ def _find_module(name: str, attribute: str) -> Any:
 def keep_remote_parent(job: str) -> AbstractContextManager[object]:
     """Keep all of a block's spans in the trace that a child process has attached.
 
-    ddtrace drops a remote parent when its first child ends, so it needs a local span.
+    ddtrace 4.16 drops a remote parent when its first child ends, so it needs a local span.
     """
     ddtrace = find_ddtrace()
     if ddtrace is None or ddtrace.tracer.current_trace_context() is None:

@@ -67,7 +67,7 @@ class Shop:
         """Set the Redis visibility timeout for processes that start after this call.
 
         The key prefix keeps them from restoring other tests' messages. The mutex expiry
-        is shortened because a killed process holds it for five minutes by default.
+        is shortened because in kombu 5.7, a killed process holds it for five minutes.
         """
         options = {"visibility_timeout": seconds, "global_keyprefix": self.queue}
         options |= {"unacked_restore_throttle": 1, "unacked_restore_interval": 1, "unacked_mutex_expire": 5}

@@ -89,7 +89,7 @@ WORKER = ("actorjobs", "worker", "--burst")
 @pytest.fixture
 def project(tmp_path: Path) -> Project:
     modules = {"manage": MANAGE, "settings": SETTINGS, "jobs": JOBS}
-    if sys.version_info >= (3, 15):  # See findings/django_configurations_fails_on_python_3_15.sh.
+    if sys.version_info >= (3, 15):  # It never calls load_module(), the only hook of django-configurations 2.5.
         modules["manage"] = MANAGE.replace("configurations.management", "django.core.management")
         modules["settings"] = PLAIN_SETTINGS
     project = Project(tmp_path, modules)

@@ -38,7 +38,7 @@ class Coverage:
         tests_by_line = self._tests_by_line[mutant.path]
         tests = self.find_reaching_tests(mutant)
         if not tests:
-            # On Python 3.11, coverage misses the lines after an `await` that has caught a cancellation.
+            # On Python 3.11, coverage 7.18 misses the lines after an `await` that has caught a cancellation.
             previous_line = max((line for line in tests_by_line if line < mutant.line), default=0)
             tests = tests_by_line.get(previous_line, set())
         lines_in_module = Counter(test for executing in tests_by_line.values() for test in executing)

@@ -106,7 +106,8 @@ async def test_ddtrace(sink: Sink, settings: dict[str, str], ddtrace_site: Path,
         "DD_TRACE_OTEL_ENABLED": str(bridge),
         "DD_INSTRUMENTATION_TELEMETRY_ENABLED": "false",
         "DD_REMOTE_CONFIGURATION_ENABLED": "false",
-        "DD_UNLOAD_MODULES_FROM_SITECUSTOMIZE": "false",  # See findings/ddtrace_breaks_asyncio_cancellation.sh.
+        # If gevent is installed, ddtrace 4.16 unloads asyncio, and `except CancelledError` then misses a cancellation.
+        "DD_UNLOAD_MODULES_FROM_SITECUSTOMIZE": "false",
     }
     traces = await run_app(settings, ddtrace_site / "bin" / "ddtrace-run", broker=broker)
     expected = set(STATEMENTS)

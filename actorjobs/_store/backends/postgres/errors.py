@@ -20,7 +20,7 @@ _STALE_SEQUENCE = "stale sequence"
 
 def _read_code(error: Any) -> Code:
     if type(error).__name__ == "InvalidCachedStatementError":  # asyncpg and SQLAlchemy each have such a class.
-        return _STALE_STATEMENT
+        return _STALE_STATEMENT  # SQLAlchemy 2.1 omits this error's SQLSTATE.
     code: Code = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)  # psycopg2 has only `pgcode`.
     if code == _UNIQUE_VIOLATION:
         # psycopg has `diag`, and SQLAlchemy chains asyncpg's exception.

@@ -59,7 +59,7 @@ async def _connect_to_first(
     The server that last matched is tried first, and unresponsive servers are tried
     last.
 
-    Each server gets its own timeout. The driver's timeout covers all servers together,
+    Each server gets its own timeout. In asyncpg 0.32, one timeout covers all servers,
     so one unreachable host would use it up.
     """
     targets = ["standby", "any"] if target_session_attrs == "prefer-standby" else [target_session_attrs]

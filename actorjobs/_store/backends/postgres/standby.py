@@ -1,8 +1,8 @@
 """Acknowledge a write only after the synchronous standby has confirmed it.
 
 If the wait for the standby is canceled, the transaction stays committed on the primary
-alone. A retry then finds its work done and changes nothing, and PostgreSQL commits such
-a transaction without waiting. A *barrier* makes the commit wait anyway. The standby
+alone. A retry then finds its work done and changes nothing, and PostgreSQL 18 commits
+such a transaction without waiting. A *barrier* makes the commit wait anyway. The standby
 receives the WAL in order, so it then has everything that the transaction has read.
 
 The barrier must be in the transaction that did the reading, because the next transaction

@@ -16,8 +16,8 @@ def import_backend(app: Any) -> None:
     """Import the result backend's module, without connecting.
 
     Call this before opening a store. The database backend imports `sqlalchemy.orm`, and
-    store queries in other threads can fail during that import. See
-    `findings/sqlalchemy_core_fails_while_the_orm_is_imported.sh`.
+    store queries in other threads can fail during that import, because SQLAlchemy 2.1
+    registers an inspector for all objects before the ORM has finished loading.
     """
     by_url(app.backend_cls or app.conf.result_backend, app.loader)
 

@@ -10,8 +10,8 @@ def declare_delayed_delivery(app: Celery) -> None:
 
     This does nothing without quorum queues. It blocks, so call it in a thread.
 
-    Producers declare only the queue that they publish to, so their delayed messages
-    would be lost on a RabbitMQ server where no Celery worker has ever started.
+    In Celery 5.7, producers declare only the queue that they publish to, so their delayed
+    messages would be lost on a RabbitMQ server where no worker has ever started.
     """
     try:
         from celery.utils.quorum_queues import detect_quorum_queues

@@ -1,7 +1,7 @@
 """Receive Celery messages from Redis or Valkey without losing any in a crash.
 
-kombu pops a message before it records the message as unacknowledged (see
-`findings/kombu_redis_forgets_a_message_on_its_way.sh`). This module does both
+kombu 5.7 pops a message before it records the message as unacknowledged, so a message
+in transit to a consumer is not stored anywhere in Redis. This module does both
 atomically in a Lua script. It uses kombu's keys, so kombu can acknowledge the messages
 and Celery's workers restore them after the visibility timeout.
 """
