@@ -27,11 +27,14 @@ PARALLEL = ["-n", "4", "--dist", "worksteal"]
 
 # Everything that a new Python or server can affect: asyncio, annotations, signals, subprocesses, sqlite3, packaging.
 NEWEST_TESTS = """
-    admin brokers codec compat engine isolation jobs tasks testing worker test_*.py features/test_*.py
+    admin brokers codec compat engine isolation jobs tasks testing worker test_*.py
+    features/actors features/batches features/chains features/chunks features/debugging features/dependencies
+    features/deploys features/dispatch features/duplicates features/encryption features/limits features/payloads
+    features/schedules features/tenants features/transactions
     integrations/django runtime/test_*.py runtime/external runtime/embedding/test_loops.py model/test_cron.py
     model/test_lifecycle.py model/test_poison.py model/test_retry.py model/test_stored_keys.py
     store/test_conformance.py store/backends/sqlite/test_sqlite.py store/limits/test_partition_claims.py
-    project/compatibility/releases project/compatibility/test_snapshots.py project/packaging
+    project/compatibility/releases project/compatibility/test_snapshots.py project/packaging project/benchmarks
     project/docs/test_clients.py project/docs/test_publishers.py
     project/docs/test_pages.py::test_every_code_block_works[docs/integrations/django.md]
     system/test_crash.py::test_no_run_is_lost_on_rabbitmq

@@ -29,7 +29,7 @@ from actorjobs._model.run import RunFilter
 from actorjobs._store.sql.database import LockTimeout
 from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime
-from tests.features.test_batches import ended
+from tests.features.batches.test_batches import ended
 from tests.isolation import isolated_jobs as jobs
 from tests.isolation.isolated_jobs import CustomError, Services, Work
 from tests.support import ROOT

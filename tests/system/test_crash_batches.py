@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import actorjobs as aj
-from tests.features.test_batches import ended
+from tests.features.batches.test_batches import ended
 from tests.system.apps import crash_app
 from tests.system.support.fleet import choose_seed
 from tests.system.test_crash import SECONDS, WORKERS, Fleet, kill, wait_until_finished

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import actorjobs as aj
-from tests.features.test_deferred_runs import leave_deferred, save, sweep
+from tests.features.duplicates.test_deferred_runs import leave_deferred, save, sweep
 from tests.web.auth.test_permissions import Users
 
 pytestmark = pytest.mark.slow

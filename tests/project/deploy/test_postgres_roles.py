@@ -19,8 +19,8 @@ import actorjobs as aj
 from actorjobs._store.sql.migrate import upgrade
 from actorjobs.testing.harness import JobHarness
 from tests.brokers.topologies import forget
-from tests.features.test_batches import ended
-from tests.features.test_deferred_runs import dispatch_in_transaction, list_waiting, save
+from tests.features.batches.test_batches import ended
+from tests.features.duplicates.test_deferred_runs import dispatch_in_transaction, list_waiting, save
 from tests.project.deploy.test_restarts import documented
 from tests.store.databases import admin_engine, create_database, drop_database
 from tests.support import ROOT

@@ -48,7 +48,7 @@ def test_path_reuses_a_full_environment(venv: Path) -> None:
 
 
 def test_missing_package_is_reported_with_a_command() -> None:
-    test = "tests/features/test_transaction_kinds.py::test_sqlmodel_sessions"
+    test = "tests/features/transactions/test_transaction_kinds.py::test_sqlmodel_sessions"
     without_packages = "import sys, pytest; sys.modules.update(playwright=None, sqlmodel=None); pytest.console_main()"
     command = [sys.executable, "-c", without_packages, test]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

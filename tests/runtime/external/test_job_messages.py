@@ -22,7 +22,7 @@ from actorjobs.web._auth.scope import Scope
 from actorjobs.web._cache import QueryCache
 from actorjobs.web._data import Queries
 from tests.brokers.pools import notifier_of, wait
-from tests.features.test_job_identity import Release
+from tests.features.deploys.test_job_identity import Release
 from tests.runtime.external.support import SECRET, Broker, echo, wait_until_finished, wait_until_recorded
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 from tests.telemetry.support.measured import Measured

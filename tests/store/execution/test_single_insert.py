@@ -21,7 +21,7 @@ from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.store import Store
 from actorjobs.errors import InvalidOption, StoreUnavailable, TransactionRolledBack, ValueRejected
-from tests.features.test_transaction_kinds import Begin, asyncpg_pool, psycopg_async
+from tests.features.transactions.test_transaction_kinds import Begin, asyncpg_pool, psycopg_async
 from tests.store.conformance.support import envelope, insert_runs
 from tests.store.databases import Stores, create_database, drop_database
 from tests.support.waiting import until

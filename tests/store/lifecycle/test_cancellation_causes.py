@@ -14,7 +14,7 @@ from actorjobs._model.run import Outcome, RunState, new_id
 from actorjobs._runtime.internals import get_store
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.store import Store
-from tests.features.test_transaction_kinds import asyncpg_pool
+from tests.features.transactions.test_transaction_kinds import asyncpg_pool
 from tests.store.conformance.features.dependencies import after, unblock
 from tests.store.conformance.support import cancel_run, claim_new_run, end, envelope, insert_runs
 from tests.support.waiting import becomes

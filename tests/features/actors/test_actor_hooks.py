@@ -22,8 +22,8 @@ from actorjobs._engine.pool import Pool
 from actorjobs._isolation.parent import actor as isolated_actor
 from actorjobs._model.actors import ActorStatus
 from actorjobs._worker import worker
-from tests.features import hooked_actors as actors
-from tests.features.hooked_actors import AsyncHooks, Item, PlainHooks, get_path, read, work
+from tests.features.actors import hooked_actors as actors
+from tests.features.actors.hooked_actors import AsyncHooks, Item, PlainHooks, get_path, read, work
 from tests.support.processes import is_alive
 from tests.support.waiting import TIMEOUT_SECONDS, until
 

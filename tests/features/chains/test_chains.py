@@ -16,7 +16,7 @@ import actorjobs as aj
 from actorjobs.testing import InlineDispatcher, RecordingDispatcher
 from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime
-from tests.features.test_batches import ended
+from tests.features.batches.test_batches import ended
 
 
 class Image(BaseModel):

@@ -19,7 +19,7 @@ from actorjobs._store.limits import chunks
 from actorjobs.testing import fake_context
 from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime
-from tests.features.chunked_jobs import InClass, Item, Receipt, in_child, in_thread, on_loop, process
+from tests.features.chunks.chunked_jobs import InClass, Item, Receipt, in_child, in_thread, on_loop, process
 from tests.support.waiting import becomes, until
 
 every_handler = pytest.mark.parametrize("job", [on_loop, in_thread, InClass, in_child], ids=lambda job: job.name)

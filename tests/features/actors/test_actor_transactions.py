@@ -22,8 +22,8 @@ from sqlalchemy.pool import NullPool
 import actorjobs as aj
 from actorjobs._engine import rollback
 from actorjobs._jobs.handler.actor_connections import find_open_connections
-from tests.features import ledger_jobs as jobs
-from tests.features.ledger_jobs import Clerk, Transfer, insert
+from tests.features.actors import ledger_jobs as jobs
+from tests.features.actors.ledger_jobs import Clerk, Transfer, insert
 from tests.support.waiting import until
 
 ISOLATIONS = [None, pytest.param("process", marks=pytest.mark.slow)]

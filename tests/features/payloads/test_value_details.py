@@ -17,7 +17,7 @@ from actorjobs._model.unset_fields import UnsetFields
 from actorjobs._store.schema.tables import messages, runs, steps
 from actorjobs.testing import InlineDispatcher
 from tests.conftest import MakeRuntime
-from tests.features.zoned_jobs import (
+from tests.features.payloads.zoned_jobs import (
     AS_SENT,
     JOBS,
     MEETING,

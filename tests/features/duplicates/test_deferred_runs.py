@@ -18,7 +18,7 @@ from actorjobs._runtime.internals import get_store
 from actorjobs._store.schema.tables import aliases, dependencies, runs
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs.testing.harness import JobHarness
-from tests.features.test_transaction_kinds import DRIVERS, Begin
+from tests.features.transactions.test_transaction_kinds import DRIVERS, Begin
 from tests.support.waiting import TIMEOUT_SECONDS, polling
 
 QUEUED = aj.Unique(["key"], while_="queued")

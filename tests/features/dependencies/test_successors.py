@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 import actorjobs as aj
-from tests.features.test_batches import ended
+from tests.features.batches.test_batches import ended
 from tests.support.waiting import becomes
 
 is_fixed = False

@@ -10,7 +10,7 @@ import pytest
 import actorjobs as aj
 from actorjobs._jobs.dispatch import batch as batch_module
 from tests.conftest import MakeRuntime
-from tests.features.test_batches import ended
+from tests.features.batches.test_batches import ended
 from tests.support.waiting import TIMEOUT_SECONDS
 
 ONCE = aj.Retry(attempts=1)

@@ -17,8 +17,8 @@ from actorjobs._model.claims import Settlement
 from actorjobs.testing import InlineDispatcher
 from actorjobs.web import Dashboard, User
 from tests.conftest import MakeRuntime
-from tests.features import failing_jobs
-from tests.features.failing_jobs import KILL_POINTS, Order, decline
+from tests.features.dependencies import failing_jobs
+from tests.features.dependencies.failing_jobs import KILL_POINTS, Order, decline
 from tests.support.fleet import Fleet, Host
 from tests.support.waiting import TIMEOUT_SECONDS
 

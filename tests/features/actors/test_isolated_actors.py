@@ -14,8 +14,8 @@ from actorjobs._engine import handler_call, supervision
 from actorjobs._isolation.parent import actor, process
 from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime
-from tests.features import chunked_jobs as jobs
-from tests.features.chunked_jobs import Item, KeptModel, Model, generate, generate_async
+from tests.features.chunks import chunked_jobs as jobs
+from tests.features.chunks.chunked_jobs import Item, KeptModel, Model, generate, generate_async
 from tests.support.processes import is_alive
 from tests.support.waiting import becomes, until
 

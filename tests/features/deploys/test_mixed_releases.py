@@ -6,8 +6,8 @@ import pytest
 
 import actorjobs as aj
 from tests.conftest import MakeRuntime
+from tests.features.deploys.test_job_identity import CHANGES, Release
 from tests.features.isolated_jobs import greet
-from tests.features.test_job_identity import CHANGES, Release
 from tests.support.waiting import TIMEOUT_SECONDS, becomes
 
 pytestmark = pytest.mark.slow_variants

@@ -17,11 +17,11 @@ from sqlalchemy.ext.asyncio import AsyncSession
 import actorjobs as aj
 from actorjobs.web._api.endpoints import ENDPOINTS
 from actorjobs.web._app import PAGES
-from tests.features.test_deferred_runs import leave_deferred, sweep
-from tests.features.test_tenant_isolation import collect
+from tests.features.duplicates.test_deferred_runs import leave_deferred, sweep
+from tests.features.tenants.test_tenant_isolation import collect
 from tests.web.auth.test_permissions import Users
 
-PUBLIC_API = Path(__file__).parents[1] / "project/compatibility/snapshots/public-api.txt"
+PUBLIC_API = Path(__file__).parents[2] / "project/compatibility/snapshots/public-api.txt"
 
 _keys = count()
 

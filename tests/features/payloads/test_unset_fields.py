@@ -15,7 +15,7 @@ from actorjobs._jobs.payloads import ModelPayload
 from actorjobs.testing import InlineDispatcher, RecordingDispatcher
 from actorjobs.types import DispatchNext
 from tests.conftest import MakeRuntime
-from tests.features.updating_jobs import (
+from tests.features.payloads.updating_jobs import (
     Update,
     UpdateJob,
     continue_isolated,

@@ -25,7 +25,7 @@ from actorjobs._brokers import notifier
 from actorjobs._store.backends.postgres.dialect import MAX_NOTIFYING_TRANSACTIONS
 from actorjobs._worker import dependencies
 from actorjobs._worker.maintenance import poll
-from tests.features.test_transaction_kinds import DRIVERS, Begin, Rollback, asyncpg_pool, count_runs
+from tests.features.transactions.test_transaction_kinds import DRIVERS, Begin, Rollback, asyncpg_pool, count_runs
 from tests.store.backends.postgres.test_pgbouncer import pgbouncer, render_url
 from tests.store.databases import create_database, drop_database
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until

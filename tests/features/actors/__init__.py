@@ -1,0 +1,1 @@
+"""Actors: their hooks, connections and isolation."""

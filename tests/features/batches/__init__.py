@@ -1,0 +1,1 @@
+"""Batches, alone and with chains."""

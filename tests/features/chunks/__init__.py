@@ -1,0 +1,1 @@
+"""Jobs that perform several runs in one call."""

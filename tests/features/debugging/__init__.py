@@ -1,0 +1,1 @@
+"""The logs of a run, and pauses in a debugger."""

@@ -1,0 +1,1 @@
+"""Runs that depend on, follow, or replace other runs."""

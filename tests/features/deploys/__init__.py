@@ -1,0 +1,1 @@
+"""The code and settings that a process is deployed with."""

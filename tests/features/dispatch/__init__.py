@@ -1,0 +1,1 @@
+"""Dispatching runs and events, and waiting for results."""

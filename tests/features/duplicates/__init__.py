@@ -1,0 +1,1 @@
+"""Idempotency keys, unique runs and their aliases."""

@@ -1,0 +1,1 @@
+"""Encryption at rest, and other ways to keep values secret."""

@@ -1,0 +1,1 @@
+"""The values that jobs accept and return."""

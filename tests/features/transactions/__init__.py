@@ -1,0 +1,1 @@
+"""Dispatching in the application's transaction."""
