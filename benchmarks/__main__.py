@@ -12,10 +12,11 @@ from __future__ import annotations
 import argparse
 
 from benchmarks.harness.command import parse
+from benchmarks.harness.presets import actorjobs_systems
 from benchmarks.harness.rounds import add_options, finish, measure, new_report, print_line, read_size
 from benchmarks.harness.workloads import WORKLOADS
 from benchmarks.overhead.import_time import measure_import
-from benchmarks.systems import ACTORJOBS, actorjobs_systems
+from benchmarks.systems import ACTORJOBS
 
 IMPORT = "import"
 

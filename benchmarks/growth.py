@@ -34,13 +34,14 @@ from benchmarks.harness import servers
 from benchmarks.harness.command import output_file, parse, positive_float, positive_int
 from benchmarks.harness.fixtures import fill
 from benchmarks.harness.plan import ProduceRequest
+from benchmarks.harness.presets import SYSTEMS, System
 from benchmarks.harness.rounds import print_line
 from benchmarks.harness.trial import Trial, describe_failure
 from benchmarks.harness.workloads import BULK, measure_drain
 from benchmarks.reporting import machine
 from benchmarks.reporting.report import format_values
-from benchmarks.systems import ACTORJOBS, POSTGRESQL, RABBITMQ, SQLITE, SYSTEMS, System
-from benchmarks.systems.names import SERVED, served_queues
+from benchmarks.systems import ACTORJOBS, POSTGRESQL, RABBITMQ, SQLITE
+from benchmarks.systems.actorjobs.names import SERVED, served_queues
 
 FINISHED = 1_000_000
 QUEUES = 1000

@@ -31,11 +31,11 @@ from benchmarks.harness.environments import (
     versions,
 )
 from benchmarks.harness.plan import ROOT
+from benchmarks.harness.presets import SYSTEMS, System, find_system, peers, reference_systems
 from benchmarks.harness.rounds import add_options, finish, measure, new_report, print_line, read_size
 from benchmarks.harness.workloads import WORKLOADS
 from benchmarks.reporting.plot import chart
 from benchmarks.reporting.report import Measurement, Report, render
-from benchmarks.systems import SYSTEMS, System, find_system, peers, reference_systems
 
 README = ROOT / "benchmarks" / "README.md"
 CHART = ROOT / "docs" / "images" / "speed.svg"

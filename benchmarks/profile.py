@@ -21,11 +21,12 @@ from pathlib import Path
 from benchmarks.harness import servers
 from benchmarks.harness.command import parse, positive_int
 from benchmarks.harness.plan import ProduceRequest
+from benchmarks.harness.presets import System, actorjobs_systems
 from benchmarks.harness.rounds import print_line
 from benchmarks.harness.trial import Trial
 from benchmarks.harness.workloads import BULK, measure_drain
 from benchmarks.reporting.sampling import STAGES, VARIABLE, Samples
-from benchmarks.systems import ACTORJOBS, System, actorjobs_systems
+from benchmarks.systems import ACTORJOBS
 
 RUNS = 30_000
 DEFAULT = ("rabbitmq+postgresql", "postgresql", "sqlite")

@@ -1,8 +1,8 @@
 """The entry point of every measured process that has no command of its own.
 
-    python -m benchmarks.everyday.child SYSTEM
+    python -m benchmarks.everyday.child ADAPTER
 
-It calls the function that `SETTINGS.command` names in the system's module.
+It calls the function that `SETTINGS.command` names in that module.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from importlib import import_module
 from benchmarks.everyday.application import SETTINGS, serve_django, set_up_django
 
 
-def main(system: str) -> None:
+def main(adapter: str) -> None:
     if SETTINGS.command == "bare_django":  # The baseline for memory, which never imports the system.
         set_up_django()
         serve_django(lambda number: None)
         return
-    result = getattr(import_module(f"benchmarks.everyday.systems.{system}"), SETTINGS.command)()
+    result = getattr(import_module(adapter), SETTINGS.command)()
     if isinstance(result, Coroutine):
         # `actorjobs worker` uses uvloop, so the other asyncio workers do too.
         import_module("uvloop" if SETTINGS.command == "work" else "asyncio").run(result)

@@ -29,11 +29,11 @@ from benchmarks.harness.environments import interpreter_path
 from benchmarks.harness.plan import DIRECTORY, bare_environment
 from benchmarks.harness.trial import STOP_SECONDS, TrialFailed
 from benchmarks.reporting import machine
-from benchmarks.systems import MARIADB, POSTGRESQL, RABBITMQ, SQLITE, VALKEY
+from benchmarks.systems import MARIADB, POSTGRESQL, RABBITMQ, SQLITE, VALKEY, actorjobs, celery, huey
 
 TIMEOUT_SECONDS = 300.0
 _DRIVERS = {POSTGRESQL: "postgresql+psycopg", MARIADB: "mysql+pymysql", SQLITE: "sqlite"}
-_CHILD = "benchmarks.everyday.child {module}"
+_CHILD = "benchmarks.everyday.child {adapter}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,6 +42,8 @@ class System:
 
     name: str
     module: str
+    """The package in `benchmarks.systems`."""
+    suite: str = "everyday"
     succeeded: str | None
     """The `FROM` clause that selects the succeeded runs, or `None` if they are not stored."""
     waiting: str | None = None
@@ -60,7 +62,7 @@ ACTORJOBS = System(
     succeeded="actorjobs_runs WHERE state = 'succeeded'",
     waiting="actorjobs_runs WHERE state IN ('queued', 'scheduled')",
     prepare="actorjobs db upgrade --store {store}",
-    worker="actorjobs worker {app}:runtime --log-level warning",
+    worker=actorjobs.build_worker_command("--log-level warning"),
 )
 # Celery is a development dependency. Sharing the environment gives both systems the same large application.
 CELERY = System(
@@ -68,7 +70,7 @@ CELERY = System(
     module="celery",
     succeeded=None,
     prepare=None,
-    worker="celery --quiet --app {app}:app worker --pool prefork --concurrency {concurrency} --loglevel warning",
+    worker=celery.build_worker_command("{concurrency}", "--loglevel warning"),
     broker=VALKEY,
 )
 FASTSTREAM = System(
@@ -79,7 +81,7 @@ HUEY = System(
     module="huey",
     succeeded="kv",
     prepare=None,
-    worker="huey.bin.huey_consumer {app}.huey --quiet --workers {concurrency}",
+    worker=huey.build_worker_command("{concurrency}"),
     environment="huey",
 )
 PGQUEUER = System(
@@ -131,7 +133,7 @@ class Deployment:
         """Start a process that runs `command`, with overrides for its settings."""
         system = self.system
         settings = self.settings._replace(command=command, **overrides)._asdict()
-        fields = settings | {"module": system.module, "app": f"benchmarks.everyday.systems.{system.module}"}
+        fields = settings | {"adapter": f"benchmarks.systems.{system.module}.{system.suite}"}
         python = sys.executable if system.environment is None else interpreter_path(system.environment)
         variables = bare_environment() | {VARIABLE: json.dumps(settings), "C_FORCE_ROOT": "1"}
         if settings["collector"]:

@@ -33,7 +33,7 @@ from benchmarks.harness import servers
 from benchmarks.harness.delay import in_background
 from benchmarks.harness.trial import TrialFailed
 from benchmarks.reporting import machine
-from benchmarks.systems import MARIADB, POSTGRESQL, RABBITMQ, SQLITE
+from benchmarks.systems import MARIADB, POSTGRESQL, RABBITMQ, SQLITE, actorjobs
 
 Results = dict[str, float]
 Turns = Generator[Results, None, None]
@@ -352,8 +352,8 @@ def payload(system: System, size: Size) -> Turns:
 
 def production(system: System, size: Size) -> Turns:
     if system is not FASTSTREAM:
-        worker_command = "actorjobs worker {app}:runtime --log-level info"
-        system = replace(system, module="actorjobs_production", worker=worker_command, broker=RABBITMQ)
+        worker_command = actorjobs.build_worker_command("--log-level info")
+        system = replace(system, suite="everyday_production", worker=worker_command, broker=RABBITMQ)
     count = size.scaled(300)
     with (
         collect_traces() as collector,
@@ -383,7 +383,7 @@ def production(system: System, size: Size) -> Turns:
 
 def published(system: System, size: Size) -> Turns:
     if system is not FASTSTREAM:
-        system = replace(system, module="actorjobs_production", broker=RABBITMQ)
+        system = replace(system, suite="everyday_production", broker=RABBITMQ)
     count = size.scaled(600)
     with deploy(system, POSTGRESQL, concurrency=50) as deployment:
         worker = deployment.start_worker()
@@ -403,7 +403,7 @@ def published(system: System, size: Size) -> Turns:
 
 def progress(system: System, size: Size) -> Turns:
     count = size.scaled(3000)
-    with deploy(replace(system, module="actorjobs_progress"), POSTGRESQL, reports=count) as deployment:
+    with deploy(replace(system, suite="everyday_progress"), POSTGRESQL, reports=count) as deployment:
         worker = deployment.start_worker()
         client = deployment.start("single")
         for turn in range(1 + size.repeat):
@@ -433,7 +433,7 @@ def limits(command: str, system: System, size: Size, *, queues: int, ordered: bo
         return client, worker
 
     if system is not PGQUEUER:
-        system = replace(system, module="actorjobs_limits")
+        system = replace(system, suite="everyday_limits")
     count = queues * size.scaled(16 // queues)  # Every turn uses every queue.
     with deploy(system, POSTGRESQL, limited_queues=queues, is_ordered=ordered) as deployment:
         # Separate processes use the proxy, so that the proxy does not affect the CPU time.
@@ -486,7 +486,7 @@ def cold(system: System, size: Size) -> Turns:
 
 def retries(system: System, size: Size) -> Turns:
     count = size.scaled(200)
-    with deploy(replace(system, module="actorjobs_bad_day"), POSTGRESQL, concurrency=100) as deployment:
+    with deploy(replace(system, suite="everyday_bad_day"), POSTGRESQL, concurrency=100) as deployment:
         client = deployment.start("burst")
         worker = deployment.start_worker()
         for turn in range(1 + size.repeat):
@@ -501,7 +501,7 @@ def retries(system: System, size: Size) -> Turns:
 def fan_out(system: System, size: Size) -> Turns:
     """Measure one durable run, in one turn because its children are the samples."""
     count = size.scaled(500)
-    with deploy(replace(system, module="actorjobs_bad_day"), POSTGRESQL, fan_out=count) as deployment:
+    with deploy(replace(system, suite="everyday_bad_day"), POSTGRESQL, fan_out=count) as deployment:
         worker = deployment.start_worker()
         deployment.request(deployment.start("burst"), 1)
         deployment.wait_until_started(worker)  # The first child has started.

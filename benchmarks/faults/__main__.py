@@ -21,6 +21,7 @@ from typing import Any
 
 import actorjobs
 from benchmarks.faults.cell import Cell
+from benchmarks.faults.presets import SYSTEMS, System
 from benchmarks.faults.report import RESULTS_PAGE, SUMMARY_PAGE, render, update_page, update_summary
 from benchmarks.faults.results import Result, Results, has_failed
 from benchmarks.faults.scenarios import FAULTS, Round, is_applicable
@@ -29,7 +30,6 @@ from benchmarks.harness import command, environments
 from benchmarks.harness.plan import DIRECTORY, ROOT
 from benchmarks.reporting import machine
 from benchmarks.systems import ACTORJOBS, POSTGRESQL, RABBITMQ, VALKEY
-from benchmarks.systems.faults import SYSTEMS, System
 
 _SERVERS: dict[str, type[Server]] = {POSTGRESQL: Postgres, RABBITMQ: RabbitMQ, VALKEY: Valkey}
 _CONCURRENT_STARTS = 4

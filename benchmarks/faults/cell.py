@@ -16,11 +16,11 @@ from pathlib import Path
 from benchmarks.faults.analysis import History, Outcome, analyze
 from benchmarks.faults.evidence import EVIDENCE_FILE, LONG, RELEASE_FILE, SURVIVOR, VICTIM, WARMUP, read_events
 from benchmarks.faults.network import Network
+from benchmarks.faults.presets import SLOTS, VARIABLE, Config, System
 from benchmarks.faults.servers import Postgres, Server
 from benchmarks.faults.workers import Worker
 from benchmarks.harness.environments import interpreter_path
 from benchmarks.harness.plan import ROOT, bare_environment
-from benchmarks.systems.faults import SLOTS, VARIABLE, Config, System
 
 LONG_JOBS = 3
 _POLL_INTERVAL = 0.2

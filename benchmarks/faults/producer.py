@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 
 from benchmarks.faults.evidence import record
-from benchmarks.systems.faults import Send
+from benchmarks.faults.presets import Send
 
 _MAX_THREADS = 16
 

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.faults.analysis import Outcome
+from benchmarks.faults.presets import SYSTEMS
 from benchmarks.systems import ACTORJOBS
-from benchmarks.systems.faults import SYSTEMS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

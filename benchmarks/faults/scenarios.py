@@ -12,10 +12,10 @@ from functools import partial
 from benchmarks.faults.analysis import find_resume_seconds
 from benchmarks.faults.cell import Cell
 from benchmarks.faults.evidence import POISON, VICTIM
+from benchmarks.faults.presets import System
 from benchmarks.faults.servers import Server
 from benchmarks.faults.workers import RESTART_DELAY
 from benchmarks.systems import POSTGRESQL, RABBITMQ, VALKEY
-from benchmarks.systems.faults import System
 
 HORIZON_SECONDS = 90.0
 """The time after a fault has ended within which an accepted job must finish."""

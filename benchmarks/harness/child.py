@@ -1,6 +1,6 @@
 """The entry point of a trial's child processes.
 
-    python -m benchmarks.harness.child prepare|produce|work SYSTEM [REQUEST]
+    python -m benchmarks.harness.child prepare|produce|work ADAPTER [REQUEST]
 
 It runs in the environment of the measured system, which may not include actorjobs.
 """
@@ -23,7 +23,7 @@ from benchmarks.reporting.sampling import Sampler
 
 def load_adapter(module: str) -> Adapter:
     # Import by name, because only this system is installed and the worker must register its jobs.
-    return cast("Adapter", import_module(f"benchmarks.systems.{module}"))
+    return cast("Adapter", import_module(module))
 
 
 async def _produce(adapter: Adapter, request: ProduceRequest) -> None:

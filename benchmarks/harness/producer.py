@@ -25,7 +25,7 @@ class Sender(Protocol):
 
 
 class Adapter(Protocol):
-    """The interface of a module in `benchmarks.systems`."""
+    """The interface of a `throughput` module in `benchmarks.systems`."""
 
     async def prepare(self) -> None:
         """Create tables and queues, so that runs can be dispatched before a worker starts."""

@@ -12,11 +12,11 @@ from pathlib import Path
 from benchmarks.harness import servers
 from benchmarks.harness.command import output_file, positive_float, positive_int
 from benchmarks.harness.plan import CONCURRENCY
+from benchmarks.harness.presets import System
 from benchmarks.harness.trial import describe_failure
 from benchmarks.harness.workloads import DELAYED_RUNS, LATENCY_SECONDS, RETRIED_RUNS, RUNS, WORKLOADS, Size
 from benchmarks.reporting import machine
 from benchmarks.reporting.report import Measurement, Report, format_values, render
-from benchmarks.systems import System
 
 
 def print_line(line: str) -> None:

@@ -12,10 +12,9 @@ from urllib.parse import urlsplit
 from sqlalchemy import URL, make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from actorjobs._store.store import open_store
-from actorjobs._support.clock import SystemClock
 from benchmarks.reporting import machine
 from benchmarks.systems import MARIADB, POSTGRESQL, RABBITMQ, VALKEY
+from benchmarks.systems.actorjobs import migrate
 
 VARIABLES = {
     POSTGRESQL: "ACTORJOBS_TEST_POSTGRES_URL",
@@ -73,9 +72,7 @@ async def server_store(kind: str) -> str | None:
     """Create a migrated database and return its URL, or `None` if there is no server."""
     url = await create_database(kind)
     if url is not None:
-        store = await open_store(url, namespace="bench", clock=SystemClock())
-        await store.migrate()
-        await store.close()
+        await migrate(url, "bench")
     return url
 
 

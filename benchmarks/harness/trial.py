@@ -22,11 +22,12 @@ from benchmarks.harness.builds import build_directory
 from benchmarks.harness.delay import delayed
 from benchmarks.harness.environments import interpreter_path
 from benchmarks.harness.plan import CONCURRENCY, DIRECTORY, Plan, Produced, ProduceRequest, bare_environment
+from benchmarks.harness.presets import System
 from benchmarks.harness.recorder import Recording
 from benchmarks.reporting import machine
 from benchmarks.reporting.machine import Cpu
-from benchmarks.systems import SQLITE, System
-from benchmarks.systems.names import declared_queues
+from benchmarks.systems import SQLITE
+from benchmarks.systems.actorjobs.names import declared_queues
 
 STUCK_SECONDS = 60.0
 """A trial fails if no run finishes for this long."""
@@ -142,7 +143,7 @@ class Trial:
         return Produced(**json.loads(self._run("produce", request.to_json(), timeout=PRODUCE_SECONDS).splitlines()[-1]))
 
     def _run(self, command: str, *extra_args: str, timeout: float) -> str:
-        arguments = [self._python, "-m", "benchmarks.harness.child", command, self.system.module, *extra_args]
+        arguments = [self._python, "-m", "benchmarks.harness.child", command, self.system.adapter, *extra_args]
         try:
             result = subprocess.run(
                 arguments,
@@ -172,13 +173,12 @@ class Trial:
     def start_worker(self, *extra_args: str) -> None:
         """Start the system's worker, appending `extra_args` to its command."""
         fields = {
-            "python": self._python,
-            "module": self.system.module,
+            "adapter": self.system.adapter,
             "processes": str(self.system.processes),
             "concurrency": str(self._concurrency),
             "name": self.plan.name,
         }
-        command = [part.format(**fields) for part in self.system.worker]
+        command = [self._python, "-m", *self.system.worker.format(**fields).split()]
         self._log = (self._directory / "worker.log").open("wb")
         self._worker = subprocess.Popen(
             [*command, *extra_args],

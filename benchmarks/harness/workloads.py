@@ -11,9 +11,10 @@ from dataclasses import dataclass
 
 from benchmarks.harness import servers
 from benchmarks.harness.plan import CONCURRENCY, ProduceRequest
+from benchmarks.harness.presets import System
 from benchmarks.harness.trial import SETTLE_SECONDS, Trial
 from benchmarks.reporting import machine
-from benchmarks.systems import POSTGRESQL, System
+from benchmarks.systems import POSTGRESQL
 
 RUNS = 20_000
 BULK = 1000

@@ -16,9 +16,10 @@ from statistics import median
 
 from benchmarks.harness.command import parse, positive_int
 from benchmarks.harness.plan import ProduceRequest
+from benchmarks.harness.presets import System, find_system
 from benchmarks.harness.trial import SETTLE_SECONDS, Trial, TrialFailed, describe_failure
 from benchmarks.reporting import machine
-from benchmarks.systems import ACTORJOBS, POSTGRESQL, RABBITMQ, SQLITE, System, find_system
+from benchmarks.systems import ACTORJOBS, POSTGRESQL, RABBITMQ, SQLITE
 
 SYSTEMS = (f"{ACTORJOBS} {SQLITE}", f"{ACTORJOBS} {RABBITMQ}+{POSTGRESQL}")
 CONCURRENCY = 10

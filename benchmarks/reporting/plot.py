@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from xml.sax.saxutils import escape
 
+from benchmarks.harness.presets import find_system
 from benchmarks.reporting.report import Report
-from benchmarks.systems import find_system
 
 METRIC = "end to end/s"
 WIDTH = 860

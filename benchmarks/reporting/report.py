@@ -9,8 +9,8 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from benchmarks.harness.presets import find_system
 from benchmarks.harness.workloads import WORKLOADS, Metric, Results
-from benchmarks.systems import find_system
 
 EQUAL_FACTOR = 1.25
 MAX_METRICS = 4

@@ -19,13 +19,14 @@ from itertools import accumulate, product
 from benchmarks.harness import servers
 from benchmarks.harness.command import non_negative_float, parse, positive_float, positive_int
 from benchmarks.harness.plan import ProduceRequest
+from benchmarks.harness.presets import SYSTEMS, System
 from benchmarks.harness.recorder import Run
 from benchmarks.harness.rounds import new_report, print_line
 from benchmarks.harness.trial import Trial, TrialFailed
 from benchmarks.peers import record_environments, write_tables
 from benchmarks.reporting.report import describe_session, format_values, table
-from benchmarks.systems import MARIADB, POSTGRESQL, SYSTEMS, System
-from benchmarks.systems.claims import VARIABLE, Scenario
+from benchmarks.scale.claims_scenario import VARIABLE, Scenario
+from benchmarks.systems import MARIADB, POSTGRESQL
 
 SCENARIOS = {
     "plain": ("One queue", Scenario()),
@@ -42,9 +43,9 @@ BACKLOG = 80
 
 def measure(system: System, scenario: Scenario) -> tuple[float, int]:
     """Return the runs per second after the warm-up, and the peak number of concurrent runs."""
-    worker = ("{python}", "-m", "benchmarks.systems.claims", "{module}")
+    worker = "benchmarks.scale.claims_workers {adapter}"
     count = round(BACKLOG * scenario.job_seconds * scenario.ideal_rate)
-    with Trial(replace(system, module=f"claims.{system.module}", worker=worker)) as trial:
+    with Trial(replace(system, suite="claims", worker=worker)) as trial:
         trial.settings[VARIABLE] = json.dumps(scenario)
         trial.produce(ProduceRequest(job="wait", count=count, bulk=count))
         trial.start_worker()

@@ -32,11 +32,12 @@ from actorjobs.web import Dashboard
 from actorjobs.web._auth.permissions import local_user
 from benchmarks.harness.command import parse, positive_int
 from benchmarks.harness.fixtures import fill
+from benchmarks.harness.presets import SYSTEMS
 from benchmarks.harness.rounds import print_line
 from benchmarks.harness.servers import missing
 from benchmarks.harness.trial import Trial
 from benchmarks.scale.retention import compare_drains, replace_old_runs
-from benchmarks.systems import ACTORJOBS, POSTGRESQL, SQLITE, SYSTEMS
+from benchmarks.systems import ACTORJOBS, POSTGRESQL, SQLITE
 
 
 async def timed(name: str, query: Callable[[], Awaitable[Any]]) -> Any:

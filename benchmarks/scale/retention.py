@@ -17,10 +17,10 @@ from actorjobs._support.clock import SystemClock
 from actorjobs._worker.maintenance.retention import PURGE_LIMIT
 from benchmarks.harness.fixtures import CHUNK, add
 from benchmarks.harness.plan import ProduceRequest
+from benchmarks.harness.presets import System
 from benchmarks.harness.rounds import print_line
 from benchmarks.harness.trial import Trial
 from benchmarks.harness.workloads import BULK, measure_drain
-from benchmarks.systems import System
 
 RETENTION_SECONDS = 3600
 """A retention period that the runs from `fill` have exceeded, and the drained runs have not."""

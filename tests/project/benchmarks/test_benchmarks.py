@@ -23,14 +23,15 @@ from benchmarks.harness import handlers
 from benchmarks.harness.delay import delayed
 from benchmarks.harness.environments import ENVIRONMENTS, is_installed, missing_reason
 from benchmarks.harness.plan import ROOT, Message, Plan, ProduceRequest
+from benchmarks.harness.presets import SYSTEMS, actorjobs_systems, reference_systems
+from benchmarks.harness.presets import peers as all_peers
 from benchmarks.harness.producer import produce
 from benchmarks.harness.recorder import Recorder, Recording
 from benchmarks.harness.workloads import WORKLOADS, Size, lateness, quantile
 from benchmarks.reporting.machine import Cpu, find_listener
 from benchmarks.reporting.plot import chart
 from benchmarks.reporting.report import Measurement, Report, format_ratio, format_values, render, table
-from benchmarks.systems import POSTGRESQL, RABBITMQ, SYSTEMS, actorjobs_systems, reference_systems
-from benchmarks.systems import peers as all_peers
+from benchmarks.systems import POSTGRESQL, RABBITMQ
 
 REFERENCE = "actorjobs rabbitmq+postgresql"
 
@@ -322,14 +323,14 @@ def test_proxy_delays_a_round_trip() -> None:
 @pytest.mark.parametrize("name", SYSTEMS)
 def test_presets_are_complete(name: str) -> None:
     system = SYSTEMS[name]
-    assert (ROOT / "benchmarks" / "systems" / f"{system.module}.py").is_file()
+    assert (ROOT / "benchmarks" / "systems" / system.module / "throughput.py").is_file()
     assert system.environment is None or system.environment in ENVIRONMENTS
     assert system.store or system.broker
     assert system.unsupported <= WORKLOADS.keys()
     assert 0 < system.share <= 1
     assert system.reference in SYSTEMS
-    placeholders = {"python", "module", "processes", "concurrency", "name"}
-    used = {field for part in system.worker for _, field, _, _ in string.Formatter().parse(part) if field}
+    placeholders = {"adapter", "processes", "concurrency", "name"}
+    used = {field for _, field, _, _ in string.Formatter().parse(system.worker) if field}
     assert used <= placeholders
 
 

@@ -118,7 +118,7 @@ def test_a_lost_progress_report_fails_verification(local_postgres: None, monkeyp
 @pytest.mark.long
 @pytest.mark.parametrize("ordered", [False, True])
 def test_each_limited_queue_has_its_own_limit(ordered: bool) -> None:
-    system = replace(ACTORJOBS, module="actorjobs_limits")
+    system = replace(ACTORJOBS, suite="everyday_limits")
     with deploy(system, SQLITE, limited_queues=8, is_ordered=ordered) as deployment:
         deployment.request(deployment.start("limited"), 8)
         assert len(deployment.query("SELECT DISTINCT queue FROM actorjobs_runs")) == 8

@@ -13,11 +13,11 @@ import pytest
 from benchmarks.faults import evidence
 from benchmarks.faults.analysis import History, Outcome, analyze
 from benchmarks.faults.evidence import EVIDENCE_FILE, POISON, Event, read_events, record
+from benchmarks.faults.presets import SYSTEMS
 from benchmarks.faults.report import RESULTS_PAGE, SUMMARY_PAGE, render_sections, update_page, update_summary
 from benchmarks.faults.results import TARGETS, Result, Results, has_failed
 from benchmarks.faults.scenarios import is_applicable
 from benchmarks.harness.plan import ROOT
-from benchmarks.systems.faults import SYSTEMS
 
 CLEAN = {"lost": 0, "duplicated": 0, "overlapping": 0, "interrupted": 0, "failed_dispatches": 0}
 

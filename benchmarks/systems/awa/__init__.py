@@ -1,0 +1,1 @@
+"""Awa, which only the throughput suite measures."""

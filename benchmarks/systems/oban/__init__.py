@@ -1,0 +1,1 @@
+"""Oban, which only the throughput suite measures."""

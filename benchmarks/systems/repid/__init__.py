@@ -1,0 +1,1 @@
+"""Repid, which only the throughput suite measures."""

@@ -1,0 +1,1 @@
+"""SAQ, which only the throughput suite measures."""
