@@ -7,12 +7,10 @@
 The system name `actorjobs postgresql@COMMIT` selects actorjobs at that commit. A peer
 is skipped, with a reason, if it is not installed or its server is missing.
 
-`--write` updates the tables in benchmarks/README.md and the chart in the main README.
-`noop`, `footprint` and `quiet` have their own dates, so that each can be remeasured alone.
-`--from` loads the results from files instead of measuring.
+`--write` replaces all generated tables in benchmarks/README.md, and the chart in the main
+README. `--from` loads and merges the results from files instead of measuring.
 
-`--round-trip MS` puts a proxy with that latency in front of every server. `--write` then
-updates only the tables for that latency.
+`--round-trip MS` puts a proxy with that latency in front of every server.
 """
 
 from __future__ import annotations
@@ -35,11 +33,10 @@ from benchmarks.harness.presets import SYSTEMS, System, find_system, peers, refe
 from benchmarks.harness.rounds import add_options, finish, measure, new_report, print_line, read_size
 from benchmarks.harness.workloads import WORKLOADS
 from benchmarks.reporting.plot import chart
-from benchmarks.reporting.report import Measurement, Report, render
+from benchmarks.reporting.report import Report, render
 
 README = ROOT / "benchmarks" / "README.md"
 CHART = ROOT / "docs" / "images" / "speed.svg"
-SEPARATE_WORKLOADS = ("noop", "footprint", "quiet")
 
 
 def main() -> None:
@@ -117,29 +114,17 @@ def _format_versions(name: str) -> str:
 
 
 def write(report: Report) -> None:
-    """Update the README tables, and the chart if the report includes `noop` without added latency."""
-    if report.round_trip_ms:
-        write_tables(render(report), f"table at {report.round_trip_ms:g} ms")
-        return
-    sections: dict[str, list[Measurement]] = {}
-    for trial in report.measured:
-        name = f"table of {trial.workload}" if trial.workload in SEPARATE_WORKLOADS else "table"
-        sections.setdefault(name, []).append(trial)
-    for name, measured in sections.items():
-        write_tables(render(replace(report, measured=measured)), name)
-    if "noop" in report.workloads():
+    """Replace the README's tables, and the chart if the report includes `noop` without added latency."""
+    README.write_text(replace_tables(README.read_text(encoding="utf-8"), render(report)), encoding="utf-8")
+    print_line(f"\nUpdated {README}")
+    if "noop" in report.workloads() and not report.round_trip_ms:
         CHART.write_text(chart(report), encoding="utf-8")
         print_line(f"Updated {CHART}")
 
 
-def write_tables(tables: str, name: str) -> None:
-    README.write_text(replace_tables(README.read_text(encoding="utf-8"), tables, name), encoding="utf-8")
-    print_line(f"\nUpdated {README}")
-
-
-def replace_tables(text: str, tables: str, name: str = "table") -> str:
-    """Replace the text between the two markers of that name with `tables`."""
-    markers = f"<!-- {name} -->", f"<!-- end of {name} -->"
+def replace_tables(text: str, tables: str) -> str:
+    """Replace the text between the two markers with `tables`."""
+    markers = "<!-- table -->", "<!-- end of table -->"
     before, begin, rest = text.partition(markers[0])
     _, end, after = rest.partition(markers[1])
     if not begin or not end:

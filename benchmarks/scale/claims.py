@@ -1,6 +1,6 @@
 """Measure how busy claims keep a worker's slots when the database is across a network.
 
-    python -m benchmarks.scale.claims [COMMIT] [--round-trip 5] [--repeat 3] [--write]
+    python -m benchmarks.scale.claims [COMMIT] [--round-trip 5] [--repeat 3]
 
 PgQueuer is included if it is installed (`python -m benchmarks.peers --install --systems pgqueuer`).
 On a busy machine, multiply `--round-trip` and `--job-ms` by the same factor.
@@ -23,7 +23,7 @@ from benchmarks.harness.presets import SYSTEMS, System
 from benchmarks.harness.recorder import Run
 from benchmarks.harness.rounds import new_report, print_line
 from benchmarks.harness.trial import Trial, TrialFailed
-from benchmarks.peers import record_environments, write_tables
+from benchmarks.peers import record_environments
 from benchmarks.reporting.report import describe_session, format_values, table
 from benchmarks.scale.claims_scenario import VARIABLE, Scenario
 from benchmarks.systems import MARIADB, POSTGRESQL
@@ -88,10 +88,7 @@ def main() -> None:
     ]
     rows = [_measure_row(name, systems, args) for name in args.scenarios]
     headers = ["runs per second", "ideal", *(system.name for system in systems)]
-    text = f"{describe_session(report)}\n\n{table(headers, rows)}"
-    print_line(f"\n{text}")
-    if args.write:
-        write_tables(text, "table of claims")
+    print_line(f"\n{describe_session(report)}\n\n{table(headers, rows)}")
 
 
 def _measure_row(name: str, systems: Sequence[System], args: argparse.Namespace) -> list[str]:
@@ -118,7 +115,6 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--round-trip", type=non_negative_float, default=5.0, metavar="MS")
     parser.add_argument("--job-ms", type=positive_float, default=100.0, help="the duration of each run")
     parser.add_argument("--repeat", type=positive_int, default=3)
-    parser.add_argument("--write", action="store_true", help="update the table in benchmarks/README.md")
     return parser
 
 

@@ -268,42 +268,18 @@ def test_tables_go_between_the_markers() -> None:
         peers.replace_tables("nothing here", "new")
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        "table",
-        "table at 1 ms",
-        "table at 5 ms",
-        *(f"table of {name}" for name in (*peers.SEPARATE_WORKLOADS, "claims")),
-    ],
-)
-def test_readme_has_table_markers(name: str) -> None:
-    readme = peers.README.read_text(encoding="utf-8")
-    assert "new" in peers.replace_tables(readme, "new", name)
-
-
-def test_results_with_latency_replace_only_their_own_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    local = "<!-- table -->local<!-- end of table -->"
-    monkeypatch.setattr(peers, "README", tmp_path / "README.md")
-    peers.README.write_text(f"{local}<!-- table at 5 ms --><!-- end of table at 5 ms -->", encoding="utf-8")
-    peers.write(replace(make_report(), round_trip_ms=5.0))
-    written = peers.README.read_text(encoding="utf-8")
-    assert written.startswith(local)
-    assert "Added round trip: 5 ms." in written
-
-
-@pytest.mark.parametrize("name", ["noop", "footprint", "quiet"])
-def test_separate_workloads_replace_only_their_own_tables(
-    name: str, report: Report, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("round_trip_ms", [0.0, 5.0])
+def test_write_fills_the_readme_and_charts_only_local_results(
+    round_trip_ms: float, report: Report, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    others = "<!-- table -->others<!-- end of table -->"
-    monkeypatch.setattr(peers, "README", tmp_path / "README.md")
+    readme = tmp_path / "README.md"
+    readme.write_bytes(peers.README.read_bytes())
+    monkeypatch.setattr(peers, "README", readme)
     monkeypatch.setattr(peers, "CHART", tmp_path / "speed.svg")
-    peers.README.write_text(f"<!-- table of {name} --><!-- end of table of {name} -->{others}", encoding="utf-8")
-    peers.write(replace(report, measured=[replace(trial, workload=name) for trial in report.measured]))
-    written = peers.README.read_text(encoding="utf-8")
-    assert written.endswith(others)
-    assert f"Measured: {report.when}." in written
+    report = replace(report, round_trip_ms=round_trip_ms)
+    peers.write(report)
+    assert render(report) in readme.read_text(encoding="utf-8")
+    assert peers.CHART.exists() == (round_trip_ms == 0)
 
 
 def test_proxy_delays_a_round_trip() -> None:
