@@ -20,6 +20,7 @@ PLATFORM_SPECIFIC = re.compile(
 
 WITHOUT_POSIX = """
 import asyncio, os, select, signal, socket, sys
+import psutil  # It has its own implementation for Windows.
 
 for name in ("fcntl", "resource", "pwd", "grp", "termios"):
     sys.modules[name] = None

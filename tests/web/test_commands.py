@@ -95,7 +95,7 @@ def test_printed_url_signs_the_user_in(shell: Shell) -> None:
 def test_rejects_unsafe_or_conflicting_options(cli: Cli) -> None:
     for arguments, expected in {
         ("--host", "0.0.0.0"): "--tokens",
-        ("--tokens", "missing.toml"): "Cannot read tokens",
+        ("--tokens", "missing.toml"): "Cannot read the token file missing.toml",
     }.items():
         status, _, errors = cli("dashboard", *arguments)
         assert (status, expected in errors) == (2, True), errors

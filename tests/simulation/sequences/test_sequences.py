@@ -42,6 +42,7 @@ def test_one_command_with_and_without_the_application(database: Sqlite, name: st
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)  # The largest search takes most of a minute of CPU time, on cores that other tests share.
 @pytest.mark.parametrize("name", CORE_APPLICATIONS)
 def test_two_commands(database: Sqlite, name: str) -> None:
     check(database, name, 2)

@@ -24,6 +24,7 @@ from tests.store.conformance.support import end, envelope
 from tests.store.conformance.support import insert_runs as insert_unpartitioned_runs
 from tests.store.limits.support import claim_all, claim_ids, claim_once, for_customer, start_worker
 
+DAY = 86_400
 CUSTOMERS = [f"c{number:02}" for number in range(30)]
 RATE = aj.Rate(1, per=20, by="customer", key="api")
 BUDGET = aj.Rate(3, per=20, by="customer", key="api", cost="units")
@@ -46,7 +47,9 @@ async def store(open_store: OpenStore, clock: VirtualClock, monkeypatch: pytest.
     monkeypatch.setattr("actorjobs._store.context.get_pacing", lambda _: pacing)
     monkeypatch.setattr(finder, "MIN_WAITING_PARTITIONS", 5)
     monkeypatch.setattr(finder, "MAX_PARTITIONS", 10)
-    monkeypatch.setattr(finder, "COMMIT_SECONDS", 600)  # Run IDs use the real clock.
+    # The times in the tests' run IDs come from a counter, which drifts from the real clock in either direction.
+    monkeypatch.setattr(finder, "COMMIT_SECONDS", DAY)
+    monkeypatch.setattr(finder, "SLOW_COMMIT_SECONDS", DAY)
     return await open_store("default", clock)
 
 
@@ -162,7 +165,7 @@ async def test_first_run_of_a_new_customer_starts_at_once(store: Store, peer: St
 
 
 def create_old_id() -> str:
-    return str(UUID(int=int((time.time() - 3600) * 1000) << 80))
+    return str(UUID(int=int((time.time() - 2 * DAY) * 1000) << 80))
 
 
 async def test_old_run_starts_as_soon_as_it_is_placed(store: Store, peer: Store) -> None:
