@@ -77,6 +77,7 @@ class Target:
         dependent = await dispatch
         await self.api.runs.cancel(self.run_id)
         await sweep(self.api)
+        await self.clock.settle()  # The sweep skips a run that the worker is canceling at the same time.
         return bool((await dependent.run()).state == "canceled")
 
     async def has_message(self, send: Awaitable[Any]) -> bool:
