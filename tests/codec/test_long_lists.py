@@ -80,6 +80,8 @@ def test_nested_models_take_few_calls_each() -> None:
     lines = [Line(leaf=Leaf(size=1), tags=["a"]) for _ in range(500)]
     text = encode(lines)
     written = json.loads(text)
-    with cProfile.Profile(builtins=False) as profile:
+    with cProfile.Profile() as profile:
         assert record_unset(lines, written, text) is not None
-    assert sum(entry.callcount for entry in profile.getstats()) < 4 * len(lines)
+    # A built-in function has a name instead of code. Python 3.14 lists it even with `builtins=False`.
+    python_calls = [entry.callcount for entry in profile.getstats() if not isinstance(entry.code, str)]
+    assert sum(python_calls) < 4 * len(lines)
