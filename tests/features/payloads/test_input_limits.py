@@ -94,6 +94,11 @@ def test_the_validation_of_a_large_value_stops_at_its_first_error(value: object)
     assert "[1]" not in str(caught.value)
 
 
+def test_a_small_value_with_a_set_reports_every_error() -> None:
+    with pytest.raises(aj.PayloadInvalid, match=r"payload\[0\]\[1\]"):
+        encode(tuple[list[int], set[int]], (["x", "y"], {1}))
+
+
 def test_items_that_validation_discards_do_not_count_toward_the_size_limit() -> None:
     row = {"data": 1, "embedding": [0.0] * 1536}
     assert encode(list[Untyped], [row]) == encode(list[Untyped], iter([row])) == '[{"data":1}]'
