@@ -109,7 +109,8 @@ async def test_waiting_runs_start_when_their_time_comes(
 ) -> None:
     _, waiting = await fill(store, peer, wait)
     next_due = (await claim_once(store)).next_due
-    assert next_due == pytest.approx(20, abs=0.1) or wait == "budget"  # A budget is checked again sooner.
+    # A run that costs too much is checked again sooner, in case it was canceled.
+    assert next_due == (pytest.approx(1.65, abs=0.6) if wait == "budget" else pytest.approx(20, abs=0.1))
     await clock.advance(19)
     assert await claim_ids(store) == []
     await clock.advance(1.1)
