@@ -7,7 +7,7 @@ the later link that the caller named in `canceled_with`.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from typing import NamedTuple
@@ -43,6 +43,10 @@ class _Link(RunStatus):
     def is_canceled(self) -> bool:
         """Whether the link was canceled, or is being canceled."""
         return self.state == RunState.CANCELED or (self.has_cancel_request and not self.is_finished)
+
+    @property
+    def ends_chain(self) -> bool:
+        return self.is_canceled or self.state == RunState.EXPIRED
 
     @property
     def is_needed_by_others(self) -> bool:
@@ -124,6 +128,22 @@ def _fetch_previous(connection: Connection, run_ids: Iterable[str]) -> list[_Lin
     return _Link.read_all(fetch_among(connection, _LINKS, dependencies.c.dependent_id, run_ids))
 
 
+def _walk_back(connection: Connection, run_ids: Iterable[str], *, passes: Callable[[_Link], bool]) -> list[_Link]:
+    """Return the links before these runs, nearest first, up to and including the first that `passes` rejects."""
+    found: dict[str, _Link] = {}
+    frontier = list(run_ids)
+    while frontier:
+        previous = _fetch_previous(connection, frontier)
+        frontier = []
+        for link in previous:
+            if link.id in found:  # Chains can share a link, and corrupt rows can form a cycle.
+                continue
+            found[link.id] = link
+            if passes(link):
+                frontier.append(link.id)
+    return list(found.values())
+
+
 def has_previous_link(connection: Connection, run_id: str) -> bool:
     """Return `True` if a run waits for a link of its chain, or did when it finished."""
     return bool(_fetch_previous(connection, [run_id]))
@@ -131,22 +151,16 @@ def has_previous_link(connection: Connection, run_id: str) -> bool:
 
 def find_other_links(connection: Connection, run_id: str) -> OtherLinks:
     """Follow a run's chain in both directions."""
-    path = [run_id]
-    seen = {run_id}
-    earlier: list[str] = []
-    shared: list[str] = []
-    for dependent_id in path:
-        for link in _fetch_previous(connection, [dependent_id]):
-            if link.has_succeeded or link.id in seen:  # Corrupt rows can form a cycle.
-                continue
-            seen.add(link.id)
-            if not link.is_cancelable:  # The links before a canceled or expired link may still be performed.
-                path.append(link.id)
-            elif link.is_needed_by_others:
-                shared.append(link.id)
-            else:
-                path.append(link.id)
-                earlier.append(link.id)
+
+    def passes(link: _Link) -> bool:
+        if link.is_cancelable:
+            return not link.is_needed_by_others
+        return not link.has_succeeded  # The links before a canceled or expired link may still be performed.
+
+    links = _walk_back(connection, [run_id], passes=passes)
+    cancelable = [link for link in links if link.is_cancelable and link.id != run_id]
+    earlier = [link.id for link in cancelable if not link.is_needed_by_others]
+    shared = [link.id for link in cancelable if link.is_needed_by_others]
     later = _Dependent.read_all(connection.execute(_LATER_RUNS, {"ids": [run_id]}).mappings())
     return OtherLinks(earlier, shared, list(dict.fromkeys(run.id for run in later if run.id)))
 
@@ -161,23 +175,20 @@ def find_continuing_links(connection: Connection, run_ids: Iterable[str]) -> dic
 
 def find_canceled_links(connection: Connection, run_id: str) -> Sequence[str]:
     """Return the links before a run that were canceled through a later link, or are being canceled, earliest first."""
-    path = [run_id]
-    seen = {run_id}
-    canceled: list[str] = []
     find_earlier = cache(partial(_find_earlier_ids, connection))
-    for dependent_id in path:
-        for link in _fetch_previous(connection, [dependent_id]):
-            if link.id in seen:  # Corrupt rows can form a cycle.
-                continue
-            seen.add(link.id)
-            # The source can be any later link, even of another chain that shares this one.
-            source_id = link.canceled_with
-            if link.is_canceled and source_id and (source_id == run_id or link.id in find_earlier(source_id)):
-                canceled.append(link.id)
-                path.append(link.id)
-            elif not link.is_finished:  # An interrupted recovery continues.
-                path.append(link.id)
-    return canceled[::-1]
+
+    def is_canceled_by_later_link(link: _Link) -> bool:
+        source_id = link.canceled_with
+        if not link.is_canceled or source_id is None or link.id == run_id:
+            return False
+        # The source can be any later link, even of another chain that shares this one.
+        return source_id == run_id or link.id in find_earlier(source_id)
+
+    # An interrupted recovery has left unfinished links, and continues before them.
+    links = _walk_back(
+        connection, [run_id], passes=lambda link: not link.is_finished or is_canceled_by_later_link(link)
+    )
+    return [link.id for link in reversed(links) if is_canceled_by_later_link(link)]
 
 
 def find_remaining_causes(connection: Connection, run_ids: Collection[str]) -> RootCauses:
@@ -189,17 +200,8 @@ def find_remaining_causes(connection: Connection, run_ids: Collection[str]) -> R
 
 def _find_ended_before(connection: Connection, run_ids: Collection[str]) -> set[str]:
     """Return the nearest link before each run that has expired, was canceled, or is being canceled."""
-    ended_ids: set[str] = set()
-    seen: set[str] = set()
-    frontier = set(run_ids)
-    while pending := frontier - seen:
-        seen |= pending
-        for link in _fetch_previous(connection, pending):
-            if link.is_canceled or link.state == RunState.EXPIRED:
-                ended_ids.add(link.id)
-            elif not link.is_finished:
-                frontier.add(link.id)
-    return ended_ids
+    links = _walk_back(connection, run_ids, passes=lambda link: not (link.is_finished or link.ends_chain))
+    return {link.id for link in links if link.ends_chain}
 
 
 def _find_canceled_ends(connection: Connection, run_ids: Collection[str]) -> set[str]:
@@ -219,12 +221,8 @@ def _find_canceled_ends(connection: Connection, run_ids: Collection[str]) -> set
 
 def _find_earlier_ids(connection: Connection, run_id: str) -> set[str]:
     """Return the links before a run, back to the last one that has succeeded."""
-    earlier_ids: set[str] = set()
-    frontier = {run_id}
-    while frontier:
-        frontier = {link.id for link in _fetch_previous(connection, frontier) if not link.has_succeeded} - earlier_ids
-        earlier_ids |= frontier
-    return earlier_ids
+    links = _walk_back(connection, [run_id], passes=lambda link: not link.has_succeeded)
+    return {link.id for link in links if not link.has_succeeded}
 
 
 def protect_joined_links(connection: Connection, joins: Iterable[tuple[str, NewRow]], *, waits: bool = True) -> None:
