@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Generator, Sequence
 from contextlib import closing, contextmanager
@@ -23,6 +22,7 @@ from actorjobs._cli.manage.payload_file import Line, PayloadFile, open_payload_f
 from actorjobs._cli.output import print_error, print_json, print_line, print_result, progress_bar
 from actorjobs._cli.stdout import OutputFailed
 from actorjobs._jobs.dispatch.request import RunHandle
+from actorjobs._model.envelope_index import replace_index
 from actorjobs._model.principal import acting_as
 from actorjobs._model.run import Envelope, Run, RunState
 from actorjobs._runtime.runtime import Runtime, get_admin, get_definitions, get_registry
@@ -228,7 +228,7 @@ def _track_chunk(progress: _Progress, chunk: Sequence[Line]) -> Generator[None]:
         if not (isinstance(error, StoreUnavailable) and error.may_have_committed):
             progress.next_line = first
             progress.uncertain = None
-        error.args = (re.sub(r"^Envelope (\d+)", lambda match: f"Line {chunk[int(match[1])].number}", str(error)),)
+        replace_index(error, lambda index: f"Line {chunk[index].number}")
         raise
     progress.accepted += len(chunk)
     progress.uncertain = None

@@ -22,6 +22,7 @@ from typing import TypeAlias
 from sqlalchemy import Connection, insert
 
 from actorjobs._jobs.dispatch.envelopes import Envelopes, shared_views
+from actorjobs._model.envelope_index import add_index
 from actorjobs._model.run import Accepted, Envelope, RunState, has_exclusive_key, new_id
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.commit_hooks import is_commit_observed
@@ -346,7 +347,7 @@ class Dispatches:
         """Commit independent runs in several transactions, unless any of their rows is invalid."""
         for index, row in enumerate(rows):
             if isinstance(row, Exception):
-                raise _add_index(row, index)
+                raise add_index(row, index)
         results: list[Accepted] = []
         paused_at = time.monotonic()
         try:
@@ -412,7 +413,7 @@ class Dispatches:
                 delete_runs(connection, inserted_ids)
                 admission.restore_keys(range(len(results)))
                 is_only_envelope = first_index == 0 and len(results) == 1
-                raise result if is_only_envelope else _add_index(result, first_index + index)
+                raise result if is_only_envelope else add_index(result, first_index + index)
         admission.apply()
         return [result for result in results if isinstance(result, Accepted)]
 
@@ -421,12 +422,6 @@ def _collect_jobs(envelopes: Sequence[Envelope]) -> set[str]:
     """Return the jobs that receive new data. Replays are checked later, and only if they are edited."""
     distinct = [envelopes.shared] if isinstance(envelopes, Envelopes) else envelopes
     return {envelope.job for envelope in distinct if envelope.replay_of is None}
-
-
-def _add_index(error: Exception, index: int) -> Exception:
-    """Prefix the error's message with the index of its envelope, and return the error."""
-    error.args = (f"Envelope {index}: {error}",)
-    return error
 
 
 def find_inserted(
