@@ -77,6 +77,28 @@ async def dispatch_features_of_0_2() -> None:
     await upstream.cancel()
 
 
+async def dispatch_features_of_0_3(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+    for name in ("details, succeeded", "details, sleeping"):
+        meeting = await case(name, jobs.meet).dispatch(jobs.MEETING)
+        await runtime.runs.send(meeting.id, "proposal", jobs.MEETING)
+
+    first_link = case("canceled link a", echo, queue="paused").step("canceled link")
+    chain = await aj.chain(first_link, case("canceled link b", append).step(suffix="b")).dispatch()
+    await chain.cancel()
+
+    weekend = case("weekend", echo).envelope("weekend")
+    await runtime.schedules.put(aj.Schedule("weekend", job=weekend, cron="0 9 * * SAT-SUN"))
+
+    await case("earlier price", jobs.price).dispatch(7, cents=1)
+    await case("pausing", jobs.sync).dispatch(1)
+    await case("overtaken", jobs.move).dispatch(7, stop=1)
+    overtaking = await case("overtaking", jobs.move).dispatch(7, stop=2)
+    await clock.settle()
+    await case("latest price", jobs.price).dispatch(7, cents=2)
+    await case("paused", jobs.sync).dispatch(2)
+    await runtime.runs.delete(overtaking.id)
+
+
 def dump(path: Path) -> str:
     with closing(sqlite3.connect(path)) as live, closing(sqlite3.connect(":memory:")) as copy:
         live.backup(copy)
@@ -89,11 +111,15 @@ def dump(path: Path) -> str:
 
 async def create(path: Path) -> str:
     clock = aj.VirtualClock(jobs.CREATED_AT)
-    async with jobs.make_runtime(f"sqlite:///{path}", clock) as runtime:
+    url = f"sqlite:///{path}"
+    async with jobs.make_encrypted_runtime(url, clock).client():
+        await case("encrypted", jobs.meet).dispatch(jobs.MEETING)
+    async with jobs.make_runtime(url, clock) as runtime:
         await runtime.queues.pause("paused")
         await dispatch_states(runtime)
         await dispatch_features(runtime)
         await dispatch_features_of_0_2()
+        await dispatch_features_of_0_3(runtime, clock)
         await clock.advance(minutes=2)
         text = dump(path)
         await clock.advance(DELAY_SECONDS)  # Let the running handler end, so that the runtime can close.

@@ -1,7 +1,8 @@
 """The jobs in the stores and messages of each release. They stand for an application that an upgrade leaves as is."""
 
 from contextlib import nullcontext
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
+from zoneinfo import ZoneInfo
 
 from pydantic import BaseModel
 
@@ -9,6 +10,8 @@ import actorjobs as aj
 
 CREATED_AT = datetime(2026, 1, 1, tzinfo=UTC)
 DELAY_SECONDS = 600
+PAUSED_UNTIL = CREATED_AT + timedelta(seconds=DELAY_SECONDS)
+ENCRYPTION_KEY = "dGhlIGtleSBvZiB0aGUgcmVsZWFzZSBmaXh0dXJlcy4="
 UNIQUE_RULES = {
     "unique while active": aj.Unique(),
     "unique while queued": aj.Unique(["document"], while_="queued"),
@@ -22,6 +25,15 @@ calls: list[str] = []
 
 class Row(BaseModel):
     number: int
+
+
+class Meeting(BaseModel):
+    starts_at: datetime
+    room: str = "lobby"
+
+
+MEETING = Meeting(starts_at=datetime(2026, 3, 28, 9, tzinfo=ZoneInfo("Europe/Berlin")))
+"""A value with a named time zone and an unset field, neither of which is in its JSON."""
 
 
 @aj.job("echo")
@@ -141,6 +153,37 @@ async def render(document: int, locale: str = "en") -> None:
     """Do nothing. The unique key includes the version, and omits the default."""
 
 
+@aj.job("meet", messages={"proposal": Meeting})
+async def meet(ctx: aj.DurableContext, meeting: Meeting) -> list[Meeting]:
+    async def book() -> Meeting:
+        return meeting
+
+    booked = await ctx.step("book", book)
+    proposed = await ctx.wait_for("proposal", Meeting)
+    if ctx.meta["case"] == "details, sleeping":
+        await ctx.sleep("cool off", DELAY_SECONDS)
+    return [meeting, booked, proposed]
+
+
+@aj.job("price", unique=aj.Unique(["product"], on_conflict="replace"), retries=1, retry_delay=DELAY_SECONDS)
+async def price(ctx: aj.JobContext, product: int, cents: int) -> int:
+    if cents == 1 and ctx.attempt == 1:
+        raise ConnectionError("The later price waits for this one.")
+    return cents
+
+
+@aj.job("sync", limits=aj.Concurrency(1, key="crm"))
+async def sync(ctx: aj.JobContext[aj.types.Clock], contact: int) -> None:
+    if contact == 1 and ctx.app.now() < PAUSED_UNTIL:
+        raise aj.Snooze(DELAY_SECONDS, pause="crm")
+
+
+@aj.job("move", limits=aj.Ordered(by="parcel"))
+async def move(parcel: int, stop: int) -> None:
+    if stop == 1:
+        raise aj.Fail("The next stop overtakes this dead letter.")
+
+
 class Export(aj.Job[Row, None]):
     name = "export"
     version = 2
@@ -165,5 +208,14 @@ def make_runtime(store: str, clock: aj.types.Clock, namespace: str = "default") 
         render,
         rent,
         invite,
+        meet,
+        price,
+        sync,
+        move,
     ]
     return aj.Runtime(store=store, namespace=namespace, clock=clock, jobs=jobs, context=lambda: nullcontext(clock))
+
+
+def make_encrypted_runtime(store: str, clock: aj.types.Clock, *, has_key: bool = True) -> aj.Runtime:
+    keys = aj.Keys(ENCRYPTION_KEY) if has_key else None
+    return aj.Runtime(store=store, namespace="encrypted", clock=clock, jobs=[meet], encryption=keys)

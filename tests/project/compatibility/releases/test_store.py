@@ -1,4 +1,4 @@
-"""This release opens, upgrades, and finishes the stores that were written with earlier schemas."""
+"""This release opens, upgrades, and finishes the stores that each release wrote."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from collections.abc import AsyncGenerator
 from pathlib import Path
 
 import pytest
+import sqlalchemy as sa
 
 import actorjobs as aj
-from actorjobs._store.schema.tables import HEAD
+from actorjobs._store.schema.tables import HEAD, VERSION_TABLE
 from actorjobs._store.sql.migrate import upgrade
 from tests.project.compatibility.releases import jobs
 from tests.project.compatibility.releases.stores import STORES, UPGRADED_AT, call, load_store, migrate, read_cases
@@ -40,6 +41,10 @@ REMAINING_CALLS = [
 """The side effects that the release had not yet performed."""
 
 
+def read_revision(connection: sa.Connection) -> str:
+    return connection.scalar(sa.text(f"SELECT version_num FROM {VERSION_TABLE}"))
+
+
 @pytest.fixture
 def clock() -> aj.VirtualClock:
     return aj.VirtualClock(UPGRADED_AT)
@@ -48,7 +53,8 @@ def clock() -> aj.VirtualClock:
 @pytest.fixture(params=STORES)
 async def store_url(request: pytest.FixtureRequest, every_server: str | None, tmp_path: Path) -> AsyncGenerator[str]:
     async with load_store(request.param, every_server, tmp_path) as url:
-        if every_server is not None:  # Opening a SQLite file upgrades it.
+        # Opening a SQLite file upgrades it.
+        if every_server is not None and await call(url, read_revision) != HEAD:
             with pytest.raises(aj.errors.SchemaOutdated, match="Run `actorjobs db upgrade`"):
                 await aj.Runtime(store=url).open()
             await migrate(url)
