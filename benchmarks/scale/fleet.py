@@ -35,7 +35,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from functools import wraps
 from importlib import import_module
-from inspect import signature
 from typing import Any, NamedTuple
 from unittest.mock import patch
 from urllib.parse import quote
@@ -193,10 +192,7 @@ async def writers(trial: Trial) -> str:
         for count in (32, 64):
             pairs: list[tuple[float, float]] = []
             for _ in range(7):
-                with ExitStack() as stack:
-                    stack.enter_context(patch.object(Store, "notify", create=True))
-                    # Older builds notify inside the transaction.
-                    stack.enter_context(patch.object(dialect.PostgresDialect, "notify_on_commit", create=True))
+                with patch.object(Store, "notify"), patch.object(dialect.PostgresDialect, "notify_on_commit"):
                     without = await commits(count)
                 pairs.append((await commits(count), without))
             ratio = statistics.median(notifying / silent for notifying, silent in pairs)
@@ -240,10 +236,7 @@ async def old(trial: Trial, runs: int = 300_000) -> str:
     await trial.admin.execute("UPDATE actorjobs_runs SET state = 'running', claimed_by = 'gone'")
     await trial.admin.execute("UPDATE actorjobs_runs SET state = 'succeeded', finished_at = now()")
     durations: list[float] = []
-    # Workers skip the next-due query. Older builds call the option `asks_next`, or lack it.
-    parameters = signature(ClaimRequest).parameters
-    options: dict[str, Any] = {name: False for name in ("include_next_due", "asks_next") if name in parameters}
-    request = ClaimRequest(queue="q0", jobs={"lone": 1}, limit=5, **options)
+    request = ClaimRequest(queue="q0", jobs={"lone": 1}, limit=5, include_next_due=False)  # As in a worker.
     async with aj.Runtime(store=trial.url, jobs=[lone]).client() as client:
         for _ in range(20):
             started_at = time.perf_counter()
@@ -270,8 +263,7 @@ def claim_script() -> str:
     values = {"ns": "'default'", "queue": "'q0'", "jobs": "ARRAY['lone']", "versions": "'{}'", "owner": "'bench'"}
     for name, value in (values | {"limit": "5", "since": "array_fill(text '1970-01-01', ARRAY[10])"}).items():
         sql = sql.replace(f":{name}", value)
-    has_slot = "is_owned" if "is_owned" in sql else "is_ours"  # Older builds use the second name.
-    sql = sql.replace("SELECT claimed.*", f"SELECT claimed.*, CAST({has_slot} AS int) AS has_slot")
+    sql = sql.replace("SELECT claimed.*", "SELECT claimed.*, CAST(is_owned AS int) AS has_slot")
     initial = 1000 * dialect.CLAIM_BACKOFF.base
     maximum = 1000 * dialect.CLAIM_BACKOFF.cap
     return rf"""{sql} \aset

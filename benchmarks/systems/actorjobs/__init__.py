@@ -1,4 +1,4 @@
-"""actorjobs. These modules also run against older builds, so they may use only names that those have."""
+"""actorjobs. These modules also run against earlier releases, so they may use only names that those have."""
 
 from __future__ import annotations
 

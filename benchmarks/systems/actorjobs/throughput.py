@@ -110,10 +110,7 @@ class _Sender:
     async def send_many(self, messages: Sequence[Message]) -> None:
         job, model = JOBS[messages[0].job]
         payloads = [model(**message.arguments) for message in messages]
-        if hasattr(job, "envelopes"):
-            await runtime.dispatch_many(job.envelopes(payloads))
-        else:  # Builds from before December 2026 have no `envelopes`.
-            await runtime.dispatch_many([job.envelope(payload) for payload in payloads])
+        await runtime.dispatch_many(job.envelopes(payloads))
 
 
 @asynccontextmanager
