@@ -8,6 +8,7 @@ from collections.abc import Callable, MutableMapping
 from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import datetime, time
+from itertools import chain
 from typing import Any, Final, TypeAlias
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -114,6 +115,8 @@ def _convert_attributes(record: object, written: dict[str, Any], path: Path, con
 
 
 def _convert_members(members: MutableMapping[Any, Any], written: dict[str, Any], path: Path, convert: _Convert) -> None:
+    if _WITHOUT_ZONE.issuperset(map(type, chain(members, members.values()))):
+        return
     has_other_keys = len(members) == len(written) and any(key.__class__ is not str for key in members)
     names = written if has_other_keys else members  # JSON keys are strings.
     converted: list[tuple[Any, Any]] = []
