@@ -460,13 +460,10 @@ class Batches:
         source_id: str | None = None,
         previewed: Collection[str] | None = None,
     ) -> Sequence[str]:
-        """Cancel a batch like `cancel`.
+        """Cancel a batch like `cancel`, and return the warnings.
 
         `source_id` is the outer batch being canceled. `previewed` limits the cancellation
         to the IDs from `_preview_cancel`.
-
-        Returns:
-            The warnings.
         """
         is_outermost = source_id is None
         source_id = source_id or batch_id

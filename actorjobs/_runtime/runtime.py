@@ -198,7 +198,8 @@ class Runtime(DispatchMixin, Dispatcher):
             keep_logs: The log records to store with each attempt. `True` keeps
                 `ctx.log` at INFO and above. A level, such as `"INFO"`, keeps all loggers
                 at that level and above. `False` keeps nothing. See `Runs.logs`.
-            grace: The grace period for running handlers at shutdown, in seconds.
+            grace: The grace period for running handlers at shutdown, in seconds, up to
+                one day.
             lease: The seconds without a heartbeat after which other workers take over
                 this worker's runs, from 3 to 300.
             on_lease_loss: Whether running handlers are canceled (`"cancel"`) or may

@@ -237,6 +237,7 @@ def file_system(directory: Path) -> str | None:
     resolved = directory.resolve()
     if not IS_POSIX:  # A mapped network drive resolves to a UNC path, which has no drive letter.
         return None if resolved.drive.endswith(":") else "cifs"
+    # Every SQLite store calls this, so psutil would add its import time to clients and embedded workers.
     try:
         mounts = Path("/proc/self/mounts").read_text(encoding="utf-8", errors="replace")
     except OSError:

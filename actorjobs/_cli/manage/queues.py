@@ -79,7 +79,7 @@ async def scale(
     as_json: JsonOption = False,
 ) -> None:
     """Override a queue's concurrency in every worker process until it is reset."""
-    if (concurrency is None) is not reset:
+    if (concurrency is None and not reset) or (concurrency is not None and reset):
         raise InvalidOption("Specify either a new concurrency or --reset.")
     _print_queues(runtime, [await runtime.queues.scale(name, concurrency)], as_json)
 

@@ -63,13 +63,10 @@ class OperationStore(Repository):
 
     @writes
     def begin(self, connection: Connection, action: str, target: str, *, scope: str = "") -> int:
-        """Create an operation.
+        """Create an operation, and return its ID.
 
         The caller must call `report_progress` every second, and `finish` at the end.
         `scope` describes which runs the user may see.
-
-        Returns:
-            The ID of the operation.
         """
         row = {"namespace": self._context.namespace, "action": action, "target": sanitize_text(target), "scope": scope}
         result = connection.execute(insert(operations).values(**row, seen_at=self._context.now(connection)))

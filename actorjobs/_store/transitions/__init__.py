@@ -1,4 +1,4 @@
-"""The changes to runs other than claims and settlements, with one module per verb.
+"""The operations that change runs, with one module per verb.
 
 Each operation is one transaction. It locks the runs, checks the rules, writes the values
 from `states.py`, and then updates the features that are affected.
@@ -8,4 +8,8 @@ from `states.py`, and then updates the features that are affected.
   `dependencies/__init__.py` for the path of a chain.
 - `cancel.py`, `retry.py`, `reschedule.py`, and `delete.py` act on request, and share `commands.py`.
 - `expire.py` ends the runs that have missed their start deadline.
+
+Claims and settlements are in `execution/`. A few steps are shared with operations outside
+this package, and also use `states.py`: waking a run (`durable/`), blocking it again
+(`recovery/reopening.py`), replacing it (`uniqueness/keys.py`), and quarantining it (`context.py`).
 """
