@@ -68,6 +68,20 @@ async def test_policy_sees_every_envelope_before_anything_is_stored(make_runtime
 
 
 @pytest.mark.slow_variants
+async def test_error_of_a_limit_key_is_numbered_without_its_cause(make_runtime: MakeRuntime) -> None:
+    refusal = aj.PayloadInvalid("The row has no account.")
+
+    def find_account(payload: Any) -> str:
+        raise refusal from ValueError("The token is hunter2.")
+
+    job = Imports(limits=aj.Concurrency(1, by=find_account)).job
+    async with make_runtime(job).client() as runtime:
+        for _ in range(2):
+            with pytest.raises(aj.PayloadInvalid, match=r"^Envelope 0: The row has no account\.$") as raised:
+                await runtime.dispatch_many(job.envelopes(ROWS))
+            assert (raised.value.__cause__, raised.value.__suppress_context__) == (None, True)
+
+
 @pytest.mark.parametrize("key", ["tenant", "job=bulk:import", "queue=default"])
 async def test_cap_applies(make_runtime: MakeRuntime, every_url: str, key: str) -> None:
     imports = Imports()
