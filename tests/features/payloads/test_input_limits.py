@@ -99,6 +99,12 @@ def test_a_small_value_with_a_set_reports_every_error() -> None:
         encode(tuple[list[int], set[int]], (["x", "y"], {1}))
 
 
+def test_a_small_set_does_not_hide_a_long_collection() -> None:
+    with pytest.raises(aj.PayloadInvalid, match=r"payload\[0\]\[0\]") as caught:
+        encode(set[tuple[int, ...]], {("x",) * 600})
+    assert "[1]" not in str(caught.value)
+
+
 def test_items_that_validation_discards_do_not_count_toward_the_size_limit() -> None:
     row = {"data": 1, "embedding": [0.0] * 1536}
     assert encode(list[Untyped], [row]) == encode(list[Untyped], iter([row])) == '[{"data":1}]'
