@@ -621,7 +621,11 @@ def list_session_processes() -> dict[int, int]:
     if sys.platform == "linux":
         import psutil  # Only a worker that owns its process needs it.
 
-        for pid in psutil.pids():
+        try:
+            pids = psutil.pids()
+        except (OSError, IndexError):  # No descriptor is free, or `/proc` is empty, which psutil 7 does not expect.
+            pids = []
+        for pid in pids:
             with suppress(OSError, psutil.Error):  # The process has just exited.
                 if os.getsid(pid) == os.getsid(0):
                     process = psutil.Process(pid)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import errno
 import re
 import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 import actorjobs
+from actorjobs._support import platform
 
 PACKAGE = Path(actorjobs.__file__).parent
 POSIX_ONLY = '\nassert sys.platform != "win32"\n'
@@ -58,6 +61,15 @@ asyncio.run(main())
 def test_a_job_runs_without_posix_apis(sqlite_url: str) -> None:
     command = [sys.executable, "-c", WITHOUT_POSIX, sqlite_url]
     assert subprocess.check_output(command, text=True) == "Hello, Ada!\n"
+
+
+@pytest.mark.parametrize("error", [OSError(errno.EMFILE, "Too many open files"), IndexError()])
+def test_unreadable_process_list_does_not_stop_a_shutdown(error: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail() -> None:
+        raise error
+
+    monkeypatch.setattr(psutil, "pids", fail)
+    assert platform.list_session_processes() == {}
 
 
 def test_platform_differences_are_in_one_module() -> None:
