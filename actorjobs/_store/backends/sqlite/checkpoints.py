@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from actorjobs._store.backends.sqlite.locks import begin_write
+from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 MAX_LOG_BYTES = 4 << 20
 """The size of the log above which it is checkpointed, about SQLite's own 1,000 pages."""
@@ -53,7 +54,8 @@ class Checkpointer:
         """Checkpoint a long log, so that the next write can restart it."""
         with suppress(FileNotFoundError):
             if os.path.getsize(f"{self._path}-wal") > MAX_LOG_BYTES:
-                self._checkpoint(lock_timeout)
+                with suppress_instrumentation():
+                    self._checkpoint(lock_timeout)
 
     def update_shared_file(self) -> None:
         """Checkpoint a file that has the application's tables and has changed, unless it is locked.
@@ -61,7 +63,7 @@ class Checkpointer:
         An application that backs up its file by copying it would otherwise miss commits.
         """
         # The next call tries again, and a lasting error also fails the store's writes.
-        with suppress(sqlite3.Error, OSError):
+        with suppress(sqlite3.Error, OSError), suppress_instrumentation():
             reader, _ = self._connect()
             [(version,)] = reader.execute("PRAGMA data_version")
             if version == self._copied_version or not is_shared(reader):

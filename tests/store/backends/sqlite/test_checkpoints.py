@@ -10,9 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from opentelemetry import context
 
 import actorjobs as aj
 from actorjobs._admin.diagnostics import doctor
+from actorjobs._compat.opentelemetry import get_suppression_key
 from actorjobs._store.backends.sqlite import database as sqlite
 from actorjobs._store.backends.sqlite.checkpoints import MAX_LOG_BYTES, Checkpointer, has_checkpoint_race
 from actorjobs._store.backends.sqlite.locks import begin_write
@@ -87,6 +89,27 @@ async def test_shared_file_receives_the_applications_commits(
         await until(lambda: count_orders_in_file(path) == 2)
         shop.execute("INSERT INTO orders VALUES (3)")
     assert count_orders_in_file(path) == 3
+
+
+@pytest.mark.parametrize("is_log_long", [False, True])
+def test_checkpoints_are_not_traced(
+    path: Path, shop: sqlite3.Connection, monkeypatch: pytest.MonkeyPatch, is_log_long: bool
+) -> None:
+    shop.execute("PRAGMA wal_autocheckpoint=0")
+    shop.execute(f"CREATE TABLE orders AS SELECT zeroblob({MAX_LOG_BYTES if is_log_long else 1})")
+    suppressed: set[object] = set()
+    connect = sqlite3.connect
+
+    def connect_and_trace(*args: Any, **kwargs: Any) -> sqlite3.Connection:
+        connection: sqlite3.Connection = connect(*args, **kwargs)
+        connection.set_trace_callback(lambda _statement: suppressed.add(context.get_value(get_suppression_key())))
+        return connection
+
+    monkeypatch.setattr(sqlite3, "connect", connect_and_trace)
+    with closing(Checkpointer(str(path), durable=False)) as checkpointer:
+        checkpointer.limit_log(lock_timeout=0)
+        checkpointer.update_shared_file()
+    assert suppressed == {True}
 
 
 def test_only_a_shared_file_that_has_changed_is_checkpointed(
