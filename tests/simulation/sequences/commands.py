@@ -138,7 +138,10 @@ class Operator:
         result: BulkResult = await getattr(world.runtime.runs, f"{verb}_many")(**where)
         world.warnings.messages += [*result.notes, *(message for _, message in result.failed)]
         if verb == "cancel":
-            runs = [run for run in self._select(where) if not run.is_superseded and run.state != "canceled"]
+            # A link that was canceled through its next link now counts as canceled separately.
+            earlier_links = self._application.previous_links.values()
+            runs = [run for run in self._select(where) if run.state != "canceled" or run.item in earlier_links]
+            runs = [run for run in runs if not run.is_superseded]
             self._record_cancellations(world, runs)
         self._record_deletions(world)
 
