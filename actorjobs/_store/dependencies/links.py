@@ -131,7 +131,7 @@ def _fetch_previous(connection: Connection, run_ids: Iterable[str]) -> list[_Lin
 def _walk_back(connection: Connection, run_ids: Iterable[str], *, passes: Callable[[_Link], bool]) -> list[_Link]:
     """Return the links before these runs, nearest first, up to and including the first that `passes` rejects."""
     found: dict[str, _Link] = {}
-    frontier = list(run_ids)
+    frontier: list[str] = list(run_ids)
     while frontier:
         previous = _fetch_previous(connection, frontier)
         frontier = []
