@@ -285,6 +285,17 @@ class Simulation:
             case _:
                 return self._has_bypassed or self._was_refused
 
+    def _has_interrupted_cleanup(self, result: AttemptResult | BaseException) -> bool:
+        """Return whether a run with a completed step was refused its cancellation while handling a failure."""
+        match result:
+            case AttemptResult(error=aj.types.ErrorInfo(name="NotDurable", message=message)):
+                entries = self.entries.values()
+                failed = [entry.name for entry in entries if entry.state == FAILED]
+                names_failure = any(f"handling the failure of {name!r}" in message for name in failed)
+                return names_failure and any(entry.kind == StepKind.STEP and entry.state == DONE for entry in entries)
+            case _:
+                return False
+
     def _compare(self, result: AttemptResult | BaseException) -> None:
         canceled = {name for name, entry in self.entries.items() if entry.state == CANCELED}
         reference = Reference(self.program, canceled)
@@ -296,7 +307,9 @@ class Simulation:
         if self._is_cut_short(result):
             return
         is_rolled_back = self.is_cancel_requested and reference.may_end_canceled() and ending[0] is aj.RunState.CANCELED
-        check(is_rolled_back or ending == reference.ending, f"Expected {reference.ending}, got {ending}")
+        awaits_operator = reference.ending[0] is aj.RunState.CANCELED and self._has_interrupted_cleanup(result)
+        is_expected = is_rolled_back or awaits_operator or ending == reference.ending
+        check(is_expected, f"Expected {reference.ending}, got {ending}")
         for name in reference.effects:
             check(self.effects[name], f"The effect of {name} is missing")
         for name in reference.children.union(self.children):
