@@ -65,6 +65,7 @@ class Writer:
         self._names = iter("abcdefghijklmnopqstuvwxyz")  # `r` is the runtime.
         self._keys: dict[str, str] = {}
         """The dispatch expression of each run that has an idempotency key."""
+        self._ordered: list[Run] = []
 
     def lines(self) -> Iterator[str]:
         for operation, *args in self._program:
@@ -104,6 +105,8 @@ class Writer:
         self.runs[label] = self.reference.add(run, batch)
         # These jobs must do the same work as a plain job, so the reference does not distinguish them.
         name = ("work", "chunked", "chunked", "ordered")[len(self.runs) % 4] if kind == "work" else kind
+        if name == "ordered":
+            self._ordered.append(run)
         job = f"{name}.options({', '.join(options)})" if options else name
         arguments = f'"{label}", bad=True' if bad > 3 else f'"{label}"'
         if name == "chunked":
@@ -232,7 +235,9 @@ class Writer:
         return _pick([name for name, run in self.runs.items() if run.state in states and run.successor is None], which)
 
     def _may_be_obsolete(self, run: Run) -> bool:
-        """Return `True` if a newer payload may have overtaken the run, which forbids its recovery."""
+        """Return `True` if another run may have overtaken the run, which forbids its recovery."""
+        if run in self._ordered:
+            return any(other is not run and other.tenant == run.tenant for other in self._ordered)
         later = self.reference.runs[self.reference.runs.index(run) + 1 :]
         return run.kind == "latest" and any(other.kind == "latest" for other in later)
 
@@ -241,7 +246,8 @@ class Writer:
         if name is None or self.runs[name].kind in ("once", "latest", "follow"):  # Another run may hold its unique key.
             return None
         self.reference.retry(self.runs[name])
-        return f"{self._maybe_fix(choice)}await r.runs.retry({name}.id)"
+        override = ", force=True" if self._may_be_obsolete(self.runs[name]) else ""
+        return f"{self._maybe_fix(choice)}await r.runs.retry({name}.id{override})"
 
     def _replay(self, which: int, choice: int, *_: int) -> str | None:
         name = self._pick_run(which, "failed")
