@@ -55,6 +55,7 @@ def test_two_commands_with_and_without_the_application(database: Sqlite, name: s
 
 
 @pytest.mark.long
+@pytest.mark.timeout(3600)  # The largest search takes six minutes of CPU time, on cores that other tests share.
 @pytest.mark.parametrize("name", CORE_APPLICATIONS)
 def test_three_commands(database: Sqlite, name: str) -> None:
     check(database, name, 3)
