@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
@@ -47,7 +47,8 @@ API = ("/runs", "/queues", "/limits", "/tenants", "/errors")
 JSON = ('{"n":1,}', "[1", "7", "null", '"x"', "[[1]]", "[" * 600 + "]" * 600)
 INVALID_UTF8 = ("CAST(x'22ff22' AS TEXT)", "x'00ff'", f"x'{'ff' * 16}'")
 UNREADABLE = {"'x'", "'20260-01-01'", "'infinity'", "'[1'"}
-PLAIN_TEXT = ("tracestate", "baggage", "reason")
+PLAIN_TEXT = ("tracestate", "baggage", "reason", "result_details")
+"""The columns in which any text is valid. Details that fail their checksum are ignored."""
 STRINGS = ("", "xyz", "a" * 36)
 NUMBERS = ("-1", "0", "2147483647", "1000000000000", "9223372036854775807", "'x'")
 FLOATS = ("'NaN'", "'Infinity'", "-1", "1e300", "'x'")
@@ -211,7 +212,6 @@ on_two_stores = pytest.mark.parametrize(
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
 @on_two_stores
 async def test_corrupt_due_runs_do_not_affect_other_runs(system_store_url: str, select_columns: ColumnSelector) -> None:
     """A due run with one invalid value is either performed or reported as corrupt."""
@@ -268,6 +268,14 @@ async def test_corrupt_lost_runs_do_not_block_rescue(system_store_url: str, sele
             await shop.runtime.runs.delete(run.id)
 
 
+async def _insert_form_rows(shop: Shop) -> None:
+    shared = {"namespace": "default", "ends_at": datetime.now(UTC) + timedelta(days=1)}
+    preview = insert(metadata.tables["actorjobs_previews"]).values(id="preview", part=0, run_ids=new_id(), **shared)
+    submission = insert(metadata.tables["actorjobs_submissions"]).values(digest="digest", location="/runs", **shared)
+    for statement in (preview, submission):
+        await shop.transact(partial(Connection.execute, statement=statement))
+
+
 async def populate(shop: Shop) -> None:
     """Insert rows into every table."""
     runtime = shop.runtime
@@ -286,13 +294,13 @@ async def populate(shop: Shop) -> None:
     await shop.browser.post("/queues/emails/resume")
     await runtime.store.operations.begin("cancel", "all runs")
     await runtime.store.sessions.begin("digest", "ann", "mac", timedelta(hours=1))
+    await _insert_form_rows(shop)
     await runtime.store.statistics.record_backlog({"emails": 5})
     counted = AttemptStats(succeeded=1, within=[0] * (len(DURATION_BUCKETS) + 1))
     await runtime.store.statistics.add({("emails", mail.name): counted})  # The worker would take 10 s to do this.
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
 @on_two_stores
 async def test_corrupt_rows_in_other_tables_do_not_affect_runs(
     system_store_url: str, select_columns: ColumnSelector
