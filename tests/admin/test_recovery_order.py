@@ -202,7 +202,7 @@ async def test_waiting_for_a_child_with_the_same_key_is_rejected(harness: JobHar
     [
         pytest.param(24, marks=pytest.mark.slow),
         # Ordered runs are replayed one transaction at a time, which takes minutes on a busy server.
-        pytest.param(1200, marks=[pytest.mark.long, pytest.mark.timeout(1800)]),
+        pytest.param(1200, marks=pytest.mark.long),
     ],
 )
 @pytest.mark.parametrize("action", ["retry_many", "replay_many", "batch"])

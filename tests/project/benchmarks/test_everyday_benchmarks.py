@@ -144,7 +144,6 @@ def test_duplicates_that_create_runs_fail_verification(local_postgres: None) -> 
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
 def test_every_workload_runs(local_postgres: None, rabbitmq_server: str) -> None:
     command = [sys.executable, "-m", "benchmarks.everyday", "--repeat", "1", "--scale", "0.02"]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
