@@ -36,16 +36,21 @@ class StuckHandlerMonitor:
         self.task = MaintenanceTask("stuck handlers", CHECK_INTERVAL, self._check)
 
     async def _check(self) -> None:
-        stuck = {pool.queue: attempts for pool in self._pools if (attempts := self._find_stuck(pool))}
+        stuck = self._find_stuck_queues()
         self._reported &= stuck.keys()
         if stuck.keys() <= self._reported:
             return
-        for queue in await self._store.queues.list():
+        queues = await self._store.queues.list()
+        stuck = self._find_stuck_queues()  # A handler may have finished, or paused in a debugger, during the query.
+        for queue in queues:
             if queue.waiting and queue.name in stuck.keys() - self._reported:
                 self._reported |= {queue.name}
                 attempts = stuck[queue.name]
                 is_waiting = any(attempt.is_waiting for attempt in attempts)
                 _log_stuck(queue.name, attempts, await self._store.handler_waits.load() if is_waiting else None)
+
+    def _find_stuck_queues(self) -> dict[str, list[RunningAttempt]]:
+        return {pool.queue: attempts for pool in self._pools if (attempts := self._find_stuck(pool))}
 
     def _find_stuck(self, pool: Pool) -> list[RunningAttempt]:
         """Return the attempts, oldest first, if they have all held slots too long."""

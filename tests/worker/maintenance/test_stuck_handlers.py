@@ -1,7 +1,8 @@
-"""The stack in the warning about a queue whose handlers are all stuck."""
+"""The warning about a queue whose handlers are all stuck."""
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from contextlib import suppress
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
+from actorjobs._runtime.internals import get_session
 from actorjobs._worker.maintenance import stuck_handlers
 from tests.conftest import MakeRuntime
 from tests.support.waiting import until
@@ -60,3 +62,37 @@ async def test_warning_shows_where_the_handler_is_blocked(
         finally:
             may_return.set()
     assert ("in after_thread" if job is after_thread else "in call_slow_service") in caplog.text
+
+
+async def test_handler_that_finishes_during_the_check_is_not_reported(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(stuck_handlers, "CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(stuck_handlers, "LONG_SECONDS", 3600)
+    may_finish = asyncio.Event()
+
+    @aj.job("stuck:wait")
+    async def wait() -> None:
+        await may_finish.wait()
+
+    async with make_runtime(wait, queues={"default": 1}) as runtime:
+        worker = get_session(runtime).worker
+        assert worker is not None
+        monitor = worker.maintenance.periodics["stuck handlers"]
+        queues = get_session(runtime).store.queues
+        list_queues = queues.list
+
+        async def list_slowly() -> Any:
+            listed = await list_queues()
+            may_finish.set()
+            await last.result()
+            return listed
+
+        await wait.dispatch()
+        last = await wait.dispatch()
+        monkeypatch.setattr(queues, "list", list_slowly)
+        monkeypatch.setattr(stuck_handlers, "LONG_SECONDS", 0)
+        await may_finish.wait()
+        calls = monitor.calls
+        await until(lambda: monitor.calls >= calls + 2)
+    assert "has no free slots" not in caplog.text
