@@ -208,7 +208,7 @@ async def test_link_is_dead_lettered_if_the_previous_result_makes_its_payload_in
             value = [value]
         return value
 
-    @aj.job("take")
+    @aj.job("take", timeout=7)
     async def take(value: Any) -> None: ...
 
     errors: list[tuple[type[BaseException], str]] = []
@@ -216,4 +216,5 @@ async def test_link_is_dead_lettered_if_the_previous_result_makes_its_payload_in
         handle = await aj.chain(nest.step(), take.step()).dispatch()
         with pytest.raises(aj.errors.RunFailed, match="dead-lettered: PayloadInvalid"):
             await handle.result()
+        assert (await handle.run()).timeout == 7
     assert errors == [(aj.errors.PayloadInvalid, "take")]
