@@ -66,7 +66,7 @@ class Service:
             at=ctx.app.clock.monotonic(),
             turn=ledger.turn,
             is_step=isinstance(ctx, aj.DurableContext),
-            is_in_doubt=not ctx.app.is_healthy,
+            is_in_doubt=not ctx.app.is_healthy or ctx.app.has_overslept,
         )
         first = (aj.current_context().chunk or [ctx])[0]
         call.start = self._starts.setdefault((first.run_id, first.attempt), call)

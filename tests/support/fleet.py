@@ -73,6 +73,7 @@ class Host:
         self.is_killed = False
         self.fleet = fleet
         self._is_connected = True
+        self._thawed_at: float | None = None
         self._thawed = asyncio.Event()
         self._frozen = asyncio.Event()
 
@@ -89,6 +90,11 @@ class Host:
     @property
     def is_healthy(self) -> bool:
         return self._is_connected and not self.clock.is_frozen
+
+    @property
+    def has_overslept(self) -> bool:
+        """Whether it is thawing after its lease has expired, so a handler may continue before it is canceled."""
+        return self._thawed_at == self.clock.monotonic() and self.lease.age > self.lease.timing.seconds
 
     def kill(self) -> None:
         """Stop the worker for good, without any cleanup. Its database session stays open."""
@@ -109,6 +115,7 @@ class Host:
         self.fleet.watch(self)
 
     def thaw(self) -> None:
+        self._thawed_at = self.clock.monotonic()
         self._frozen.clear()
         self._thawed.set()
         self.clock.thaw()
