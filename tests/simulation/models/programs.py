@@ -65,7 +65,8 @@ class Writer:
         self._names = iter("abcdefghijklmnopqstuvwxyz")  # `r` is the runtime.
         self._keys: dict[str, str] = {}
         """The dispatch expression of each run that has an idempotency key."""
-        self._ordered: list[Run] = []
+        self._ordered: dict[Run, set[Run]] = {}
+        """The `Ordered` runs, each with those that had succeeded before its dispatch."""
 
     def lines(self) -> Iterator[str]:
         for operation, *args in self._program:
@@ -106,7 +107,7 @@ class Writer:
         # These jobs must do the same work as a plain job, so the reference does not distinguish them.
         name = ("work", "chunked", "chunked", "ordered")[len(self.runs) % 4] if kind == "work" else kind
         if name == "ordered":
-            self._ordered.append(run)
+            self._ordered[run] = {other for other in self._ordered if other.is_done}
         job = f"{name}.options({', '.join(options)})" if options else name
         arguments = f'"{label}", bad=True' if bad > 3 else f'"{label}"'
         if name == "chunked":
@@ -237,7 +238,8 @@ class Writer:
     def _may_be_obsolete(self, run: Run) -> bool:
         """Return `True` if another run may have overtaken the run, which forbids its recovery."""
         if run in self._ordered:
-            return any(other is not run and other.tenant == run.tenant for other in self._ordered)
+            others = self._ordered.keys() - self._ordered[run] - {run}
+            return any(other.is_done and other.tenant == run.tenant for other in others)
         later = self.reference.runs[self.reference.runs.index(run) + 1 :]
         return run.kind == "latest" and any(other.kind == "latest" for other in later)
 
