@@ -41,13 +41,13 @@ class StuckHandlerMonitor:
         if stuck.keys() <= self._reported:
             return
         queues = await self._store.queues.list()
-        stuck = self._find_stuck_queues()  # A handler may have finished, or paused in a debugger, during the query.
+        is_waiting = any(attempt.is_waiting for attempts in stuck.values() for attempt in attempts)
+        graph = await self._store.handler_waits.load() if is_waiting else None
+        stuck = self._find_stuck_queues()  # A handler may have finished, or paused in a debugger, during the queries.
         for queue in queues:
             if queue.waiting and queue.name in stuck.keys() - self._reported:
                 self._reported |= {queue.name}
-                attempts = stuck[queue.name]
-                is_waiting = any(attempt.is_waiting for attempt in attempts)
-                _log_stuck(queue.name, attempts, await self._store.handler_waits.load() if is_waiting else None)
+                _log_stuck(queue.name, stuck[queue.name], graph)
 
     def _find_stuck_queues(self) -> dict[str, list[RunningAttempt]]:
         return {pool.queue: attempts for pool in self._pools if (attempts := self._find_stuck(pool))}

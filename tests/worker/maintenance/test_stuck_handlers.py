@@ -64,33 +64,41 @@ async def test_warning_shows_where_the_handler_is_blocked(
     assert ("in after_thread" if job is after_thread else "in call_slow_service") in caplog.text
 
 
+@pytest.mark.parametrize(("table", "query"), [("queues", "list"), ("handler_waits", "load")])
 async def test_handler_that_finishes_during_the_check_is_not_reported(
-    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    table: str, query: str, make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(stuck_handlers, "CHECK_INTERVAL", 0.05)
     monkeypatch.setattr(stuck_handlers, "LONG_SECONDS", 3600)
     may_finish = asyncio.Event()
 
-    @aj.job("stuck:wait")
-    async def wait() -> None:
+    @aj.job("stuck:child", queue="children")
+    async def child() -> None:
         await may_finish.wait()
 
-    async with make_runtime(wait, queues={"default": 1}) as runtime:
+    @aj.job("stuck:parent")
+    async def parent() -> None:
+        await (await child.dispatch()).result()
+
+    async with make_runtime(parent, child, queues={"default": 1, "children": 2}) as runtime:
         worker = get_session(runtime).worker
         assert worker is not None
         monitor = worker.maintenance.periodics["stuck handlers"]
-        queues = get_session(runtime).store.queues
-        list_queues = queues.list
+        queries = getattr(get_session(runtime).store, table)
+        run_query = getattr(queries, query)
 
-        async def list_slowly() -> Any:
-            listed = await list_queues()
-            may_finish.set()
-            await last.result()
-            return listed
+        async def run_query_slowly(*arguments: Any) -> Any:
+            rows = await run_query(*arguments)
+            if not arguments:  # Only the monitor reads every row.
+                may_finish.set()
+                await last.result()
+            return rows
 
-        await wait.dispatch()
-        last = await wait.dispatch()
-        monkeypatch.setattr(queues, "list", list_slowly)
+        first = await parent.dispatch()
+        last = await parent.dispatch()
+        running = worker.executor.running
+        await until(lambda: first.id in running and running[first.id].is_waiting)
+        monkeypatch.setattr(queries, query, run_query_slowly)
         monkeypatch.setattr(stuck_handlers, "LONG_SECONDS", 0)
         await may_finish.wait()
         calls = monitor.calls
