@@ -92,6 +92,7 @@ async def test_runs_that_nothing_has_overtaken_recover_in_order(harness: JobHarn
     assert [event for event in done if event != "x"] == ["A", "B"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("is_later_deleted", [False, True])
 async def test_dropped_dead_letter_is_refused_once_overtaken(harness: JobHarness, is_later_deleted: bool) -> None:
     admin = harness.runtime.runs

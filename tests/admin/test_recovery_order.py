@@ -186,6 +186,7 @@ def test_unknown_dead_letter_policy_is_rejected() -> None:
         aj.Ordered(on_dead_letter="block")  # type: ignore[arg-type]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("delay", [0, 5, None], ids=["durable", "delayed child", "plain handler and chain"])
 async def test_waiting_for_a_child_with_the_same_key_is_rejected(harness: JobHarness, delay: int | None) -> None:
     parent = await (plain_parent.dispatch(7) if delay is None else durable_parent.dispatch(7, delay))

@@ -28,6 +28,7 @@ class ProtectsSecond:
         return access.action == "read" or access.run is None or (access.run.payload or {}).get("n") != 2
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("action", "state", "event", "expected"),
     [

@@ -93,6 +93,7 @@ async def read_outcomes(runtime: aj.Runtime, run_id: str) -> list[str]:
     return [attempt.outcome for attempt in await runtime.runs.attempts(run_id)]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", KINDS)
 async def test_late_value_is_a_success_and_the_slot_is_free_meanwhile(
     open_runtime: MakeRuntime, clock: aj.VirtualClock, invoice: Invoice, kind: str

@@ -127,6 +127,7 @@ async def test_a_timed_out_thread_keeps_its_key_but_not_its_slot(
     assert work.events == ["start", "end"] * 2
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", KINDS)
 async def test_the_result_of_a_thread_is_recorded_after_a_lost_lease(
     open_runtime: MakeRuntime, clock: aj.VirtualClock, work: Work, kind: str

@@ -174,6 +174,7 @@ def test_header_name_as_the_resolver() -> None:
         TenantMiddleware(Starlette(), header)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("declared", "other_user", "warnings"),
     [

@@ -133,6 +133,7 @@ def thread(ctx: aj.JobContext) -> None:
         ctx.progress_sync(0.5, f"Row {row}")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("handler", [fail, stream, step, thread])
 async def test_last_report_is_stored_in_every_kind_of_handler(
     make_runtime: MakeRuntime, handler: Callable[..., Awaitable[None]]

@@ -87,6 +87,7 @@ async def test_other_tenants_are_not_ahead_in_a_fair_queue(make_runtime: MakeRun
         assert "globex" not in str((await runtime.runs.explain(run_id)).reasons)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("key", ["tenant=globex", "crm=globex", None], ids=["tenant", "limit", "handler"])
 async def test_paused_tenant_is_not_blamed(make_runtime: MakeRuntime, key: str | None) -> None:
     async with waiting_behind(make_runtime, ["globex", "globex", "initech"], PER_TENANT) as (runtime, run_id):

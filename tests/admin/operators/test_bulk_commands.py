@@ -48,6 +48,7 @@ def make_command(runtime: aj.Runtime, action: str, **selection: Any) -> BulkComm
     return BulkCommand.for_filter(runtime.runs, action, selection, options)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("action", ["cancel", "retry", "replay", "reschedule", "delete"])
 async def test_newer_matches_are_left_and_reported(runtime: aj.Runtime, action: str) -> None:
     canceled = action in ("retry", "replay")

@@ -104,6 +104,7 @@ async def dispatch(kind: str, job: Any = noop) -> aj.RunHandle[None]:
     return handle
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("kind", "statements"), [("queued", 1), ("chain", 4), ("fan-in", 4)])
 async def test_idle_streams_share_one_poll(
     make_runtime: MakeRuntime, streams: Streams, kind: str, statements: int

@@ -74,6 +74,7 @@ async def test_watchers_do_not_read_large_values(make_runtime: MakeRuntime, larg
     assert large_reads == []
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("document", ["page", LARGE], ids=["small", "large"])
 @pytest.mark.parametrize("is_late", [False, True], ids=["early", "late"])
 async def test_wait_returns_the_whole_run(make_runtime: MakeRuntime, document: str, is_late: bool) -> None:

@@ -86,6 +86,7 @@ def test_retry_names_the_commands_that_restore_separately_canceled_runs(cli: Cli
     assert cli.json("runs", "count")["queued"] == 3
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("choice", ["force", "cancel"])
 def test_refused_deletion_names_two_ways_out(cli: Cli, empty_store: None, choice: str) -> None:
     _, [*_, run_id] = asyncio.run(cancel_separately())

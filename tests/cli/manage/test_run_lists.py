@@ -53,6 +53,7 @@ def dispatch(cli: Cli, invoice: str, tenant: str = "globex") -> str:
     return str(cli.json("dispatch", "billing:charge", payload, "--tenant", tenant)["id"])
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("width", [80, 100, 200])
 def test_each_run_fits_on_one_line(cli: Cli, monkeypatch: pytest.MonkeyPatch, width: int) -> None:
     ids = [dispatch(cli, "in_jan"), dispatch(cli, "in_feb" * 20, "acme" * 20)]
@@ -132,6 +133,7 @@ def test_show_prints_no_python_literals(shell: Shell, cli: Cli) -> None:
     assert '"customer":"c"' in output
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("command", ["show", "cancel", "list --parent", "cancel --yes --parent"])
 def test_ambiguous_id_is_rejected(cli: Cli, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
     now = time.time_ns()
@@ -153,6 +155,7 @@ def test_configured_application_is_not_told_to_pass_app(shell: Shell, cli: Cli) 
     assert "--app" not in output
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("width", [80, 120])
 def test_lists_of_failures_show_the_error_and_the_id(cli: Cli, monkeypatch: pytest.MonkeyPatch, width: int) -> None:
     @aj.job("integrations.webhooks:deliver_to_the_endpoint_of_a_customer")

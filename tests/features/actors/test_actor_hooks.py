@@ -192,6 +192,7 @@ async def begin_shutdown(runtime: aj.Runtime, *, in_grace: bool) -> asyncio.Task
     return closing
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("cell", list(list_cells()))
 async def test_no_hook_costs_a_run_or_a_slot(
     cell: Cell, sqlite_url: str, timeouts: Timeouts, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

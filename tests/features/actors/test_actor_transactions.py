@@ -58,6 +58,7 @@ async def perform(url: str, queue: aj.Queue, job: Any, *payloads: Any) -> dict[s
 
 
 class TestOutcomes:
+    @pytest.mark.slow_variants
     @pytest.mark.parametrize("isolation", ISOLATIONS)
     @pytest.mark.parametrize("job", [jobs.plain, jobs.durable, jobs.chunk], ids=["plain", "durable", "chunk"])
     async def test_only_a_failure_inside_a_transaction_replaces_the_actor(

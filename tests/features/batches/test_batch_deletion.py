@@ -26,6 +26,7 @@ async def report(ctx: aj.JobContext, callback: str) -> None:
     calls.append(f"{callback}: {progress.done} of {progress.total}")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("deleted", "expected"),
     [("waiting", "catch: 0 of 10"), ("succeeded", "then: 10 of 10"), ("canceled", "catch: 0 of 10")],

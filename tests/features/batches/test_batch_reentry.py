@@ -302,6 +302,7 @@ async def test_new_run_with_same_key_replaces_dead_lettered_member(runtime: aj.R
     assert (info.state, info.total) == ("succeeded", 1)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("versions", [[1, 2], [1, 2, 1]])
 async def test_retry_keeps_latest_payload_version(
     runtime: aj.Runtime, clock: aj.VirtualClock, versions: list[int]
@@ -485,6 +486,7 @@ async def test_retried_batch_adopts_unique_run_that_succeeded(runtime: aj.Runtim
     assert [(await batch.progress()).done for batch in (first, second)] == [1, 1]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("delay", [0, 600])
 async def test_batch_continues_after_its_filling_run_is_deleted_by_force(
     runtime: aj.Runtime, clock: aj.VirtualClock, delay: int

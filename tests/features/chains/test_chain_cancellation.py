@@ -148,6 +148,7 @@ async def test_runs_in_after_are_spared(harness: JobHarness) -> None:
     assert done == ["other"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("in_transaction", [False, True])
 @pytest.mark.parametrize("job", [extract.options(delay=5), work.options(delay=5, idempotency_key="k")])
 async def test_link_that_a_dispatch_has_joined_is_spared(
@@ -324,6 +325,7 @@ async def test_repeated_cancellation_spares_a_chain_that_was_dispatched_in_its_p
     assert done == ["reserve", "charge", "ship"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("recovery", ["retry", "replay"])
 @pytest.mark.parametrize("is_deleted", [False, True])
 async def test_recovery_is_refused_if_another_dependency_would_cancel_a_link(
@@ -368,6 +370,7 @@ async def follow_advice(harness: JobHarness, advice: str) -> None:
     await harness.advance(20)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("recovery", ["retry_many", "replay_many"])
 @pytest.mark.parametrize("delay", [0, 20])
 async def test_bulk_recovery_of_a_handle_names_the_command(harness: JobHarness, recovery: str, delay: int) -> None:
@@ -380,6 +383,7 @@ async def test_bulk_recovery_of_a_handle_names_the_command(harness: JobHarness, 
     assert done == ["reserve", "charge", "x"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("canceled", "retried"), [(2, 0), (2, 1), (1, 2), (1, 0), (0, 2)])
 async def test_retry_of_another_link_names_the_command(
     harness: JobHarness, canceled: int, retried: int, caplog: pytest.LogCaptureFixture

@@ -30,6 +30,7 @@ def pause_briefly() -> None:
     debugger.interaction(inspect.currentframe(), None)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", ["async", "def", "durable", "step"])
 async def test_only_a_paused_attempt_outlives_its_timeout(
     sqlite_url: str, kind: str, monkeypatch: pytest.MonkeyPatch

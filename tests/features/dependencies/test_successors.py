@@ -571,6 +571,7 @@ async def test_running_run_is_retried_if_its_duplicate_is_withdrawn(
         assert [outcome.state.value for outcome in outcomes] == ["succeeded"] * 3
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("ending", ["succeeds", "fails late", "fails early"])
 async def test_dependents_of_a_started_run_ignore_its_duplicate(
     every_url: str, clock: aj.VirtualClock, ending: str

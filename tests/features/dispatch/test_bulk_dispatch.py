@@ -82,6 +82,7 @@ async def test_error_of_a_limit_key_is_numbered_without_its_cause(make_runtime: 
             assert (raised.value.__cause__, raised.value.__suppress_context__) == (None, True)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("key", ["tenant", "job=bulk:import", "queue=default"])
 async def test_cap_applies(make_runtime: MakeRuntime, every_url: str, key: str) -> None:
     imports = Imports()

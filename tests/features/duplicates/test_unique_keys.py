@@ -15,6 +15,7 @@ QUEUED = aj.Unique(["key"], while_="queued")
 LATEST = aj.Unique(["key"], while_="queued", on_conflict="replace")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("rule", [ACTIVE, QUEUED, LATEST], ids=["active", "queued", "latest"])
 async def test_duplicates_do_not_prevent_a_refund(sqlite_url: str, clock: aj.VirtualClock, rule: aj.Unique) -> None:
     done: list[str] = []

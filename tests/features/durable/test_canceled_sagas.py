@@ -38,6 +38,7 @@ async def cancel(harness: JobHarness, handle: aj.RunHandle[Any]) -> str:
 # Dead letters
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("bug", ["error", "hang"])
 async def test_saga_that_failed_between_steps_compensates_once_it_is_fixed(every_url: str, bug: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
@@ -257,6 +258,7 @@ async def test_isolated_rollback_finishes_after_a_retry(sqlite_url: str, tmp_pat
     assert {path.name for path in directory.iterdir()} == {"charge", "refund", "mail", "release"}
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("way_out", ["retry", "force"])
 @pytest.mark.parametrize("operation", ["sleep", "message"])
 async def test_rollback_that_waits_first_is_a_dead_letter(every_url: str, operation: str, way_out: str) -> None:
@@ -281,6 +283,7 @@ async def test_rollback_that_waits_first_is_a_dead_letter(every_url: str, operat
         assert ((await handle.run()).state, "refund" in done) == ("canceled", way_out == "retry")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("case", ["compensates", "waits outside", "has no completed step"])
 async def test_run_with_nothing_left_to_undo_is_canceled_after_a_failure(sqlite_url: str, case: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:
@@ -302,6 +305,7 @@ async def test_run_with_nothing_left_to_undo_is_canceled_after_a_failure(sqlite_
         assert (await cancel(harness, handle), "refund" in done) == ("canceled", case == "compensates")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("after", ["except", "step", "gather"])
 async def test_run_that_has_continued_after_a_rollback_is_canceled_in_its_wait(sqlite_url: str, after: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:

@@ -219,6 +219,7 @@ async def test_cancel_inside_a_step_is_raised_as_run_canceled(sqlite_url: str) -
 # Deadlines
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("operation", ["sleep", "message", "steps"])
 async def test_deadline_cancels_the_run_and_lets_it_compensate(every_url: str, operation: str) -> None:
     async def handler(ctx: aj.DurableContext) -> None:

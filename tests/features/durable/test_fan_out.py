@@ -54,6 +54,7 @@ async def count_replays(handle: aj.RunHandle[Any]) -> int:
     return (await handle.run()).attempt - 1
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("fails", [False, True])
 async def test_children_share_a_wakeup(runtime: aj.Runtime, clock: aj.VirtualClock, fails: bool) -> None:
     handle = await start(runtime, *([run_id] for run_id in await finish_in(2, 3, 6, fails=fails)))

@@ -251,6 +251,7 @@ async def test_compensation_restricts_ancestors_and_descendants(harness: JobHarn
     assert "`runs" not in str((await runs.explain(child.id)).reasons)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("how", ["step", "child", "keyed child"])
 async def test_ignored_failure_of_a_compensation_can_be_retried(harness: JobHarness, how: str) -> None:
     runs = harness.runtime.runs

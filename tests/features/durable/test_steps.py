@@ -168,6 +168,7 @@ async def test_idempotency_key_is_the_same_for_every_try_of_a_step(sqlite_url: s
     assert done == [deposit, deposit, balance, balance]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("mistake", "message"),
     [
@@ -307,6 +308,7 @@ async def helper(ctx: aj.DurableContext) -> None:
     await ctx.step("in a helper", Approval)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", ["constant", "order 7", "in a helper", "removed"])
 async def test_check_pending_finds_steps_however_they_are_named(sqlite_url: str, name: str) -> None:
     @aj.job("durable:job")

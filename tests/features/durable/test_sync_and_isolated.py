@@ -154,6 +154,7 @@ async def test_timeout_of_a_sync_handler_applies_to_each_step(sqlite_url: str) -
     assert (finished.outcomes, "".join(done)) == (["succeeded"], "abcd")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", ["def", "async def"])
 async def test_hung_thread_records_and_starts_nothing(
     sqlite_url: str, kind: str, monkeypatch: pytest.MonkeyPatch

@@ -275,6 +275,7 @@ async def test_only_plaintext_fields_are_visible_without_key(with_keys: OpenRunt
                 await operation()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("other_keys", [[], [NEW]], ids=["no key", "another key"])
 async def test_a_worker_without_the_key_loses_nothing(
     with_keys: OpenRuntime, clock: aj.VirtualClock, other_keys: list[str]

@@ -85,6 +85,7 @@ def is_seen(request: pytest.FixtureRequest) -> bool:
     return request.param
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("job", ["a", "b"])
 @pytest.mark.parametrize(
     "limit", [SHARED, aj.Concurrency(1, by="account", key="account"), aj.Ordered(by="account")], ids=repr
@@ -107,6 +108,7 @@ async def test_probe_of_a_breaker(app: Application, is_seen: bool) -> None:
         await app.check_handover("b", is_seen=is_seen)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("key", "job"), [("tenant=acme", "b"), ("tenant", "b"), ("api", "b"), ("queue=a", "a"), ("job=handover:a", "a")]
 )

@@ -106,6 +106,7 @@ async def list_paused(runtime: aj.Runtime) -> list[str]:
     return [usage.key for usage in await runtime.limits.list() if usage.paused_until]
 
 
+@pytest.mark.slow_variants
 @every_handler
 async def test_pause_holds_back_only_the_tenant_that_was_rejected(job: Any, sqlite_url: str) -> None:
     async with JobHarness(job, healthy, store=sqlite_url) as harness:
@@ -128,6 +129,7 @@ async def test_pause_holds_back_only_the_tenant_that_was_rejected(job: Any, sqli
         assert await list_paused(harness.runtime) == []
 
 
+@pytest.mark.slow_variants
 @every_handler
 async def test_unknown_key_is_recorded_on_the_run(job: Any, sqlite_url: str) -> None:
     async with JobHarness(job, store=sqlite_url) as harness:

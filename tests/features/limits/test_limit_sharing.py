@@ -122,6 +122,7 @@ def test_mutex_advice_includes_the_order_of_the_fields(make_runtime: MakeRuntime
         make_runtime(define("old", aj.Concurrency(1, by=fields)), define("new", aj.Concurrency(1, by=fields[::-1])))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("first", "second", "expected"),
     [
@@ -217,6 +218,7 @@ async def settle(ids: Ids) -> None:
     await take_number()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", ["billing:settle", "billing." * 15 + "settle"], ids=["short", "long"])
 async def test_caps_and_five_uuid_limits_hold_together(every_url: str, name: str) -> None:
     job = aj.job(name, limits=[aj.Concurrency(1, by=field) for field in Ids.model_fields])(settle)

@@ -40,6 +40,7 @@ def calls(clock: aj.VirtualClock) -> Calls:
     return Calls(clock)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("costs", "minutes"),
     [

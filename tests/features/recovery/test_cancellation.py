@@ -59,6 +59,7 @@ async def test_durable_dead_letter_compensates_once(shop: Shop) -> None:
     assert await shop.state(handle) == "canceled"
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("command", ["retry", "cancel"])
 async def test_failed_compensation_is_finished(shop: Shop, command: str) -> None:
     handle = await shop.fail(saga.dispatch(), "ship")
@@ -71,6 +72,7 @@ async def test_failed_compensation_is_finished(shop: Shop, command: str) -> None
     assert [effect for effect in effects if effect != "alert"] == ["deposit", "refund"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("item", "shield"), [("bug", False), ("ship", True)])
 async def test_dead_letter_that_cannot_compensate_needs_force(
     shop: Shop, caplog: pytest.LogCaptureFixture, item: str, shield: bool
@@ -200,6 +202,7 @@ async def test_canceled_parent_leaves_a_shared_child_to_the_other(shop: Shop, ca
     assert f"spared run {(await shop.find('account')).id}" in caplog.text
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("criteria", "is_shipped"), [({"job": "shop:post"}, False), ({"job": "shop:alert"}, True)])
 async def test_filter_also_cancels_a_run_that_was_canceled_with_its_dependency(
     shop: Shop, criteria: dict[str, Any], is_shipped: bool

@@ -27,6 +27,7 @@ async def start_order(shop: Shop, *, failing_item: str = "a") -> aj.RunHandle[An
     return await shop.fail(charge.options(after=outer).dispatch("report"))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("item", "in_bulk"), [("a", True), ("ship", False), ("ship", True)])
 async def test_deleted_failure_cancels_the_runs_that_wait_for_its_batch(shop: Shop, item: str, in_bulk: bool) -> None:
     report = await start_order(shop, failing_item=item)
@@ -40,6 +41,7 @@ async def test_deleted_failure_cancels_the_runs_that_wait_for_its_batch(shop: Sh
     assert "report" not in effects
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", ["dead letter", "waiting", "adopted"])
 async def test_member_is_not_deleted_by_id_while_its_batch_can_succeed(shop: Shop, kind: str) -> None:
     member = charge.options(idempotency_key="a", delay=0 if kind == "dead letter" else 60)
@@ -93,6 +95,7 @@ async def test_bulk_deletion_counts_the_batches_that_it_ends(shop: Shop) -> None
     assert "keeps 2 batches from ever succeeding" in note
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("command", ["leave", "cancel", "retry"])
 async def test_failed_alert_does_not_keep_a_recovered_batch_failed(shop: Shop, command: str) -> None:
     failing.update(("a", "alert"))
@@ -135,6 +138,7 @@ async def test_batch_recovers_after_its_failed_alert_is_deleted(shop: Shop) -> N
     assert effects == ["a", "ship"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("in_transaction", [False, True])
 async def test_dependency_is_refused_once_its_last_successor_is_deleted(shop: Shop, in_transaction: bool) -> None:
     async def dispatch_dependent(item: str) -> None:
@@ -190,6 +194,7 @@ async def test_deferred_run_can_be_rescheduled(shop: Shop) -> None:
     assert effects == ["a"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("callback", ["catch", "finally_"])
 @pytest.mark.parametrize("seconds", [1, 30], ids=["during", "after"])
 async def test_batch_recovers_without_the_callback_of_its_failure(shop: Shop, callback: str, seconds: int) -> None:

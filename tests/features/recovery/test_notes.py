@@ -49,6 +49,7 @@ async def move(shop: Shop, runtime: aj.Runtime, command: str, seconds: float) ->
             await runtime.runs.replay_many(job="shop:charge", state="canceled", delay=seconds)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("command", ["reschedule", "reschedule_many", "replay", "replay_many"])
 async def test_postponing_without_the_job_warns_once(
     shop: Shop, operator: aj.Runtime, command: str, caplog: pytest.LogCaptureFixture

@@ -28,6 +28,7 @@ from tests.features.recovery.shop import (
 )
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("job", [price, stock], ids=["implied order", "explicit order"])
 async def test_only_a_newer_payload_of_the_same_key_overtakes(shop: Shop, job: Any) -> None:
     old = await shop.fail(job.dispatch(1, "old"), "old")
@@ -71,6 +72,7 @@ async def test_canceled_debounce_does_not_restore_its_payload(shop: Shop) -> Non
     await shop.assert_obsolete(old.id, "newer payload")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("how", ["deletion", "retention"])
 async def test_overtaken_run_stays_obsolete_without_the_newer_runs(shop: Shop, how: str) -> None:
     old = await shop.fail(price.dispatch(1, "old"), "old")
@@ -155,6 +157,7 @@ async def test_children_share_the_fate_of_a_durable_parent(shop: Shop, how: str)
         await shop.assert_obsolete((await shop.find(item)).id, reason)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("keyed", [False, True])
 async def test_child_of_a_rewound_step_is_obsolete(shop: Shop, keyed: bool) -> None:
     parent = await shop.fail(notify.dispatch(keyed), "receipt", "finish")
@@ -169,6 +172,7 @@ async def test_child_of_a_step_before_the_rewind_is_wanted(shop: Shop) -> None:
     assert sorted(effects) == ["finish", "receipt"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("is_deleted", [False, True])
 @pytest.mark.parametrize("story", ["plain parent", "succeeded parent", "compensation", "failure callback"])
 async def test_work_that_outlives_its_parent_is_recovered(shop: Shop, story: str, is_deleted: bool) -> None:

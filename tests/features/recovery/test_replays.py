@@ -101,6 +101,7 @@ async def test_backfill_of_children_alone_repeats_them(shop: Shop) -> None:
     assert effects == ["a", "ship", "a"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("newer", ["succeeded", "failed", "waiting"])
 async def test_backfill_skips_a_payload_that_has_a_newer_one(shop: Shop, newer: str) -> None:
     await price.dispatch(1, "old")
@@ -114,6 +115,7 @@ async def test_backfill_skips_a_payload_that_has_a_newer_one(shop: Shop, newer: 
     assert sorted(effects) == ["new"] * (newer == "succeeded") + ["other product"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("edit_fails", [False, True])
 async def test_delayed_backfill_does_not_overtake_a_later_edit(shop: Shop, edit_fails: bool) -> None:
     await shop.fail(price.dispatch(1, "old"))
@@ -156,6 +158,7 @@ async def test_refusal_names_the_last_repeat(shop: Shop) -> None:
         await first.replay(again=True)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seconds", [0, 100], ids=["before it was due", "after it was due"])
 async def test_replay_of_a_delayed_payload_never_overwrites_a_newer_one(shop: Shop, seconds: int) -> None:
     old = await price.options(delay=80).dispatch(1, "old")
@@ -187,6 +190,7 @@ async def test_delayed_replay_of_a_payload_that_never_started_needs_its_job(shop
     assert effects == ["old", "new"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seconds", [0, 100], ids=["before it was due", "after it was due"])
 @pytest.mark.parametrize("command", ["retry", "replay"])
 async def test_retried_payload_stays_older_than_a_later_dispatch(shop: Shop, command: str, seconds: int) -> None:
@@ -209,6 +213,7 @@ async def test_retried_payload_stays_older_than_a_later_dispatch(shop: Shop, com
     assert effects == ["old", "new"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("command", ["retry", "replay", "reschedule"])
 async def test_ordered_run_that_was_never_due_blocks_no_later_run(shop: Shop, command: str) -> None:
     first = await post.options(delay=80).dispatch("delayed")

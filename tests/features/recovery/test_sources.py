@@ -63,6 +63,7 @@ async def test_batch_retry_leaves_a_separately_canceled_nested_batch(
     assert effects == ["a", "fraud", "receipt", "report"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("first", ["outer", "inner", "run"])
 async def test_batch_retry_restores_the_nested_batches_that_were_canceled_with_it(
     shop: Shop, first: str, caplog: pytest.LogCaptureFixture
@@ -86,6 +87,7 @@ async def test_batch_retry_restores_the_nested_batches_that_were_canceled_with_i
     assert "did not restore" not in caplog.text
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("order", ["outer", "inner", "inner, outer"])
 async def test_batch_retry_resumes_an_empty_nested_batch_only_if_it_canceled_it(shop: Shop, order: str) -> None:
     async with shop.runtime.batch("payouts") as outer, outer.batch("eu", then=charge.envelope("then")) as inner:
@@ -146,6 +148,7 @@ async def test_batch_retry_names_the_outside_dependency_to_retry(
     assert effects == ["payment", "receipt", "ship", "report"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("items", ["a", "ab"])
 async def test_batch_retry_restores_its_dependents_after_a_member_was_retried(shop: Shop, items: str) -> None:
     async with shop.runtime.batch("order") as batch:
@@ -175,6 +178,7 @@ async def test_dependency_does_not_restore_a_member_of_a_canceled_batch(shop: Sh
     assert effects == ["payment", "ship"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("order", ["batch", "run, batch", "batch, run"])
 async def test_source_is_recorded_for_a_running_member(shop: Shop, order: str) -> None:
     store = shop.runtime.store
@@ -188,6 +192,7 @@ async def test_source_is_recorded_for_a_running_member(shop: Shop, order: str) -
     assert await shop.state(member) == ("queued" if order == "batch" else "canceled")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("command", ["retry", "cancel"])
 @pytest.mark.parametrize("source", ["run", "batch"])
 async def test_source_outlasts_a_failed_compensation(shop: Shop, source: str, command: str) -> None:
@@ -220,6 +225,7 @@ async def test_batch_retry_leaves_a_run_that_is_canceled_meanwhile(shop: Shop, m
     assert effects == []
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("command", ["retry", "replay", "replay and delete", "dispatch"])
 async def test_next_attempt_does_not_revive_a_canceled_child(shop: Shop, command: str) -> None:
     keyed = billing.options(idempotency_key="january") if command == "dispatch" else billing
@@ -259,6 +265,7 @@ async def test_next_attempt_revives_a_child_that_was_not_withdrawn(shop: Shop, m
     assert effects == ["payment", "receipt"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("command", ["parent", "batch"])
 async def test_handler_that_cancels_its_batch_has_canceled_its_keyed_members(
     every_url: str, command: str, caplog: pytest.LogCaptureFixture
@@ -292,6 +299,7 @@ async def test_handler_that_cancels_its_batch_has_canceled_its_keyed_members(
             assert effects == ["fee", "payment", "receipt"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("order", ["child, parent", "parent, child", "child, handler"])
 async def test_separate_cancellation_of_a_child_prevails(shop: Shop, order: str) -> None:
     parent = await shop.fail(billing.dispatch("cancel" if "handler" in order else ""), "billing")
@@ -309,6 +317,7 @@ async def test_separate_cancellation_of_a_child_prevails(shop: Shop, order: str)
     assert effects == []
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("caller", ["client", "other run", "repeat"])
 async def test_new_request_revives_a_canceled_child(shop: Shop, caller: str) -> None:
     parent = await shop.fail(billing.dispatch())
@@ -321,6 +330,7 @@ async def test_new_request_revives_a_canceled_child(shop: Shop, caller: str) -> 
     assert effects == ["payment", "receipt"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("way", ["transaction", "unique", "batch"])
 async def test_automatic_retry_does_not_revive_a_canceled_child(every_url: str, way: str) -> None:
     unique = aj.Unique(while_="queued") if way == "unique" else None

@@ -30,6 +30,7 @@ async def read_values(handle: aj.RunHandle[Any]) -> list[Any]:
     return [entry.value async for entry in handle.read_stream()]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("command", ["replay", "bulk replay", "dispatch", "transaction"])
 async def test_same_work_continues_at_the_checkpoint(shop: Shop, command: str) -> None:
     keyed = import_pages.options(idempotency_key="catalog", tenant="acme")
@@ -115,6 +116,7 @@ async def test_unique_run_is_replayed_if_its_key_is_free(shop: Shop) -> None:
     assert effects == ["monday", "monday"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("remedy", "addresses"),
     [("cancel", ["new address"]), ("wait", ["old address", "new address"]), ("force", ["old address", "new address"])],

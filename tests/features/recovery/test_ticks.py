@@ -69,6 +69,7 @@ async def test_other_tenant_cannot_occupy_a_schedule(shop: Shop) -> None:
     assert (await shop.runtime.schedules.get("sweep")).last_run != forged.id
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("command", ["retry", "replay"])
 async def test_tick_that_holds_its_key_is_recovered_before_the_tick_behind_it(shop: Shop, command: str) -> None:
     schedule = aj.Schedule("sweep", job=ledger.envelope("sweep"), every=600, overlap="skip")

@@ -62,6 +62,7 @@ async def test_dispatch_joins_the_replay_of_its_period(shop: Shop) -> None:
     assert effects == ["digest"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("days_later", [0, 1])
 async def test_failed_replay_needs_the_key_of_the_original_period(shop: Shop, days_later: int) -> None:
     first, second = await fail_digests(shop, 2)

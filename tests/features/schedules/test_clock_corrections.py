@@ -37,6 +37,7 @@ def build_schedule(hours: list[int], **options: Any) -> tuple[Any, aj.Schedule]:
     return report, aj.Schedule("hourly", job=report, cron="0 * * * *", **options)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("options", [{}, {"end_at": START + 6 * HOUR}])
 async def test_a_schedule_follows_a_corrected_clock_and_repeats_the_early_tick_on_time(
     make_runtime: MakeRuntime, caplog: pytest.LogCaptureFixture, options: dict[str, Any]

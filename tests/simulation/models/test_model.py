@@ -9,6 +9,7 @@ from tests.simulation.models.explore import explore
 from tests.simulation.models.protocol import Flaw, World
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("world", "min_states"),
     [

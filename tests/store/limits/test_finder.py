@@ -81,6 +81,7 @@ async def override(store: Store, peer: Store, key: str, rule: Rule) -> None:
     store.limits.partitions.settings = await store.limits.overrides()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("fair_by", [None, "tenant"])
 @pytest.mark.parametrize("wait", WAITS)
 async def test_unrelated_run_reads_no_waiting_partition_or_key(
@@ -103,6 +104,7 @@ async def test_unrelated_run_reads_no_waiting_partition_or_key(
     assert reads == []
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("wait", ["rate", "budget", "breaker", "handler's pause"])
 async def test_waiting_runs_start_when_their_time_comes(
     store: Store, peer: Store, clock: VirtualClock, wait: str
@@ -144,6 +146,7 @@ async def test_waiting_run_starts_when_the_probe_succeeds(store: Store, peer: St
     assert await claim_ids(store) == [waiting[17]]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("wait", "rule"), [("rate", Rule(rate=(2, 20))), ("operator's pause", Rule(is_paused=False))])
 async def test_waiting_run_starts_after_an_override(store: Store, peer: Store, wait: str, rule: Rule) -> None:
     _, waiting = await fill(store, peer, wait)
@@ -151,6 +154,7 @@ async def test_waiting_run_starts_after_an_override(store: Store, peer: Store, w
     assert await claim_ids(store) == [waiting[17]]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("wait", ["breaker", "handler's pause"])
 async def test_waiting_run_starts_after_a_resume_that_changes_no_override(store: Store, peer: Store, wait: str) -> None:
     _, waiting = await fill(store, peer, wait)

@@ -73,6 +73,7 @@ async def test_pause_from_a_handler_and_cap_end_separately(runtime: aj.Runtime, 
     assert ("Resume crm=1" in page, "Remove cap of crm=1" in page, "agreed" in page) == (False, True, True)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("key", "meant"), [("job=crm:snyc", "crm:sync"), ("queue=mial", "mail"), ("cmr=1", "crm")])
 async def test_unknown_name_is_refused(runtime: aj.Runtime, client: httpx.AsyncClient, key: str, meant: str) -> None:
     assert f"Did you mean '{meant}'?" in await submit(client, "/limits/set", 422, key=key, concurrency="0")

@@ -99,6 +99,7 @@ async def test_lock_file_tells_a_frozen_worker_from_a_killed_one(sqlite_url: str
         assert calls[1].host is observer
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("same_host", [False, True])
 async def test_disconnected_worker_stops_its_handler_before_the_takeover(sqlite_url: str, same_host: bool) -> None:
     async with Fleet(sqlite_url, work, same_host=same_host) as fleet:

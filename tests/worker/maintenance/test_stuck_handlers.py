@@ -46,6 +46,7 @@ async def after_thread(ctx: aj.DurableContext) -> None:
     await until(may_return.is_set)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("job", [in_handler, in_step, in_step_of_def_handler, after_thread])
 async def test_warning_shows_where_the_handler_is_blocked(
     job: Any, make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
