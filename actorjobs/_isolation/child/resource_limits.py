@@ -76,11 +76,11 @@ def resident_memory(pid: int) -> int:
 
 
 def _read_data_size() -> int:
-    return _read_usage(lambda: psutil.Process().memory_info().data)
+    return _read_usage(lambda: psutil.Process().memory_info().data)  # type: ignore[attr-defined, unused-ignore]
 
 
 def _count_open_files() -> int:
-    return _read_usage(lambda: psutil.Process().num_fds())
+    return _read_usage(lambda: psutil.Process().num_fds())  # type: ignore[attr-defined, unused-ignore]
 
 
 def _read_usage(read: Callable[[], int]) -> int:
