@@ -128,8 +128,8 @@ def test_other_times_are_refused(text: str) -> None:
         ("Europe/Berlin", "2027-01-07", "2027-01-06T23:00Z"),
         ("Europe/Berlin", " 2027-07-07 09:30 ", "2027-07-07T07:30Z"),
         ("Europe/Berlin", "2027-10-31T02:30+01:00", "2027-10-31T01:30Z"),
-        ("America/Havana", "2027-03-14", "2027-03-14T05:00Z"),  # Midnight is skipped.
-        ("America/Havana", "2027-11-07", "2027-11-07T04:00Z"),  # Midnight is repeated.
+        ("America/Havana", "2025-03-09", "2025-03-09T05:00Z"),  # Midnight is skipped.
+        ("America/Havana", "2025-11-02", "2025-11-02T04:00Z"),  # Midnight is repeated.
     ],
 )
 def test_time_typed_on_a_page_is_in_its_zone(zone: str, text: str, expected: str) -> None:
