@@ -266,8 +266,9 @@ def test_every_public_operation_is_covered() -> None:
 @pytest.mark.slow
 @callers
 async def test_operations_on_one_owners_data(make_runtime: MakeRuntime, runs_url: str, caller: str) -> None:
-    async with make_runtime(work, policy=aj.TenantIsolation()).client() as runtime:
-        for owner in OWNERS:
+    for owner in OWNERS:
+        # Closing the client ends its background work on batches, which would change the next owner's dump.
+        async with make_runtime(work, policy=aj.TenantIsolation()).client() as runtime:
             allowed = {}
             if caller in ("operator", owner):
                 allowed = OPEN_TO_ANONYMOUS | OWNER_ONLY
@@ -294,8 +295,8 @@ async def test_default_rule_protects_only_other_tenants_data(
     make_runtime: MakeRuntime, runs_url: str, caller: str
 ) -> None:
     operations = OPEN_TO_ANONYMOUS | OWNER_ONLY
-    async with make_runtime(work).client() as runtime:
-        for owner in OWNERS:
+    for owner in OWNERS:
+        async with make_runtime(work).client() as runtime:
             allowed = operations.keys() if owner in (None, caller) else DISPATCHES
             owned = await Owned.create(runtime, owner)
             before = dump(runs_url)
