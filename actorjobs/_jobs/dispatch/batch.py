@@ -235,6 +235,7 @@ class Batch:
         return envelope.model_copy(update={"batch": self.id, "tenant": tenant, "added_by": added_by})
 
     def _adopt_chain(self, chain: Chain[Any]) -> list[Envelope]:
+        chain._check_tenant()
         return [self._adopt(link) for link in chain._envelopes]
 
     async def dispatch_many(self, envelopes: Sequence[Envelope]) -> list[RunHandle[Any]]:

@@ -24,10 +24,15 @@ async def test_tenant_cannot_dispatch_a_link_from_another_context(
     async with make_runtime(report).client() as runtime:
         with aj.tenant("acme"):
             chain = aj.chain(report.step(), link)
-            with pytest.raises(aj.InvalidOption, match="created outside the current tenant"):
-                await chain.dispatch()
-            with pytest.raises(aj.InvalidOption, match="created outside the current tenant"):
-                await asyncio.to_thread(chain.dispatch_sync)
+            async with runtime.batch("reports") as batch:
+                for dispatch in (
+                    chain.dispatch,
+                    lambda: asyncio.to_thread(chain.dispatch_sync),
+                    lambda: batch.dispatch(chain),
+                    lambda: asyncio.to_thread(batch.dispatch_sync, chain),
+                ):
+                    with pytest.raises(aj.InvalidOption, match="created outside the current tenant"):
+                        await dispatch()
         assert list(await runtime.runs.list()) == []
 
 
@@ -51,10 +56,9 @@ async def test_link_keeps_its_tenant(
             assert await (await chain.dispatch()).result() == owner
 
 
-async def test_chain_without_a_tenant_joins_the_batch_of_a_tenant(make_runtime: MakeRuntime) -> None:
+async def test_operators_chain_takes_the_tenant_of_its_batch(make_runtime: MakeRuntime) -> None:
     chain = aj.chain(report.step())
     async with make_runtime(report) as runtime:
-        with aj.tenant("acme"):
-            async with runtime.batch("reports") as batch:
-                run = await batch.dispatch(chain)
-            assert await run.result() == "acme"
+        async with runtime.batch("reports", tenant="acme") as batch:
+            run = await batch.dispatch(chain)
+        assert await run.result() == "acme"
