@@ -16,11 +16,8 @@ from opentelemetry import trace
 from actorjobs._compat.opentelemetry import set_temporary_tracer_provider
 
 
-class ProvisionalProvider(trace.ProxyTracerProvider):
-    """A global provider that the application can replace, and that otherwise uses a default.
-
-    Its base class tells code that checks for an existing provider that there is none.
-    """
+class ProvisionalProvider(trace.TracerProvider):
+    """A global provider that the application can replace, and that otherwise uses a default."""
 
     def __init__(self, create_default: Callable[[], trace.TracerProvider | None]) -> None:
         self._create_default = create_default
@@ -32,8 +29,8 @@ class ProvisionalProvider(trace.ProxyTracerProvider):
 
     @property  # type: ignore[misc]
     def __class__(self) -> type[Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """The default's class, for code that adds a span processor only to an SDK provider."""
-        return type(self) if self.default is None else type(self.default)
+        """The class from which a library decides whether to join this provider or install its own."""
+        return trace.ProxyTracerProvider if self.default is None else type(self.default)
 
     def install(self) -> None:
         set_temporary_tracer_provider(self)

@@ -243,7 +243,7 @@ def _flush(provider: Any) -> None:
 
 
 def _is_tracing_unset() -> bool:
-    return isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+    return isinstance(trace.get_tracer_provider(), ProvisionalProvider | trace.ProxyTracerProvider)
 
 
 def _create_resource(service_name: str) -> Resource:

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 from opentelemetry import trace
@@ -18,10 +19,12 @@ from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.util._once import Once
 
 import actorjobs as aj
 from actorjobs.integrations.starlette import lifespan
 from actorjobs.telemetry._metrics import catalog
+from actorjobs.telemetry.setup import ProviderSetup, configure
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_SECONDS, until
 from tests.telemetry.support.trace_backend import serve_traces
@@ -172,3 +175,68 @@ def test_worker_exports_each_span_once(tmp_path: Path, service: str, arguments: 
     # A child records nothing before the context's provider, unless the worker uses its default.
     early = [("shop", "first")] * (1 if service == "own" else 2)
     assert Counter(spans) == Counter(early + [(service, name) for name in names])
+
+
+@pytest.fixture
+def provider_setup(monkeypatch: pytest.MonkeyPatch) -> Iterator[ProviderSetup]:
+    """A worker's setup, in a process that has no providers and no `OTEL_*` variables."""
+    for name in [name for name in os.environ if name.startswith("OTEL_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setattr(trace, "_TRACER_PROVIDER", None)
+    monkeypatch.setattr(trace, "_TRACER_PROVIDER_SET_ONCE", Once())
+    monkeypatch.setattr("actorjobs.telemetry.setup._service_name", None)
+    setup = ProviderSetup("shop")
+    yield setup
+    for provider in setup.providers:
+        provider.shutdown()
+
+
+def start_library() -> InMemorySpanExporter:
+    """Join the global provider, or install a provider if there is none, as Langfuse 5.4 does."""
+    provider: Any = trace.get_tracer_provider()
+    if isinstance(provider, trace.ProxyTracerProvider):
+        provider = TracerProvider(shutdown_on_exit=False)
+        trace.set_tracer_provider(provider)
+    exporter = InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    return exporter
+
+
+def test_library_joins_the_workers_provider(monkeypatch: pytest.MonkeyPatch, provider_setup: ProviderSetup) -> None:
+    with serve_traces("http/protobuf") as (url, spans):
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", url)
+        provider_setup.defer()
+        library = start_library()
+        provider_setup.set_up_traces()
+        trace.get_tracer("shop").start_span("attempt").end()
+        for provider in provider_setup.providers:
+            provider.force_flush()
+    assert spans == [("shop", "attempt")]
+    assert [span.name for span in library.get_finished_spans()] == ["attempt"]
+
+
+@pytest.mark.parametrize("exporter", ["", "misspelled"])
+def test_library_installs_its_provider_if_the_worker_has_no_exporter(
+    monkeypatch: pytest.MonkeyPatch, provider_setup: ProviderSetup, exporter: str
+) -> None:
+    monkeypatch.setenv("OTEL_TRACES_EXPORTER", exporter)
+    provider_setup.defer()
+    tracer = trace.get_tracer("shop")
+    library = start_library()
+    provider_setup.set_up_traces()
+    tracer.start_span("attempt").end()
+    assert [span.name for span in library.get_finished_spans()] == ["attempt"]
+
+
+def test_configure_replaces_the_workers_provider(
+    monkeypatch: pytest.MonkeyPatch, provider_setup: ProviderSetup
+) -> None:
+    with serve_traces("http/protobuf") as (url, spans):
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", url)
+        provider_setup.defer()
+        telemetry = configure(service_name="own")
+        provider_setup.set_up_traces()
+        trace.get_tracer("shop").start_span("attempt").end()
+        assert telemetry.close(TIMEOUT_SECONDS)
+    assert spans == [("own", "attempt")]
+    assert provider_setup.providers == []
