@@ -19,7 +19,9 @@ import anyio
 
 from actorjobs._codec import truncate_error
 from actorjobs._engine.invoke import run_in_thread
+from actorjobs._engine.rollback import roll_back_all
 from actorjobs._jobs.actor import Actor
+from actorjobs._jobs.handler.actor_connections import find_open_connections, register_actor
 from actorjobs._model.actors import RestartReason
 from actorjobs._support.annotations import is_async
 from actorjobs._support.framework_hooks import call_with_hooks
@@ -180,6 +182,7 @@ class LocalInstance:
         self._is_interruptible = not _is_plain(self.actor.on_start)
         try:
             await self._call(self.actor.on_start)
+            register_actor(self.actor)
         finally:
             self._is_interruptible = False
 
@@ -202,7 +205,14 @@ class LocalInstance:
     async def _check(self) -> bool:
         self._is_interruptible = True
         try:
-            return bool(await self._call(self.actor.is_alive))
+            earlier = find_open_connections(self.actor)
+            if not await self._call(self.actor.is_alive):
+                return False
+            # A `SELECT 1` can begin a transaction, which would count as left open by the next run.
+            begun = [db for db in find_open_connections(self.actor) if db not in earlier]
+            if begun:
+                await roll_back_all(begun, self.thread)
+            return True
         finally:
             self._is_interruptible = False
 

@@ -12,12 +12,11 @@ import asyncio
 import inspect
 import logging
 import sqlite3
-from collections.abc import Iterable
 from typing import Any
 
 from anyio import CapacityLimiter
 
-from actorjobs._engine.instance import InstanceError
+from actorjobs._codec import truncate_error
 from actorjobs._engine.invoke import run_in_thread
 from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.actor import Actor
@@ -44,15 +43,19 @@ def has_failed(result: CallResult) -> bool:
     return result.outcome not in (Outcome.SUCCEEDED, Outcome.SUSPENDED) or any(map(has_failed, result.members))
 
 
-async def roll_back_actor(
-    actor: Actor, ctx: JobContext[Any], thread: SerialExecutor | None, busy_actors: Iterable[Actor] = ()
-) -> bool:
+async def roll_back_actor(actor: Actor, ctx: JobContext[Any], thread: SerialExecutor | None) -> bool:
     """Roll back the actor's connections, and return whether the attempt left a transaction open."""
-    connections = find_open_connections(actor, busy_actors)
+    connections = find_open_connections(actor)
     if not connections:
         # The handler may have used SQLAlchemy through an object that the search does not reach.
         return has_open_transaction(ctx, ignore_joined=False)
     logger.warning("Run %s (%s) left a transaction open. Rolling it back and replacing the actor.", ctx.run_id, ctx.job)
+    await roll_back_all(connections, thread)
+    return True
+
+
+async def roll_back_all(connections: list[Any], thread: SerialExecutor | None) -> None:
+    """Roll back at least one connection, and log any errors."""
     # A canceled psycopg call still waits for the server, so `asyncio.timeout` would not end the wait.
     rollbacks = [start_task(_roll_back(connection, thread)) for connection in connections]
     try:
@@ -60,7 +63,6 @@ async def roll_back_actor(
     finally:
         for rollback in rollbacks:
             rollback.cancel()
-    return True
 
 
 async def _roll_back(connection: Any, thread: SerialExecutor | None) -> None:
@@ -72,7 +74,8 @@ async def _roll_back(connection: Any, thread: SerialExecutor | None) -> None:
         else:
             await _roll_back_in_thread(connection, thread)
     except Exception as error:
-        logger.warning("Failed to roll back an actor's connection: %s", InstanceError.from_error(error).summary)
+        info = truncate_error(error)
+        logger.warning("Failed to roll back an actor's connection: %s: %s", info.name, info.message)
 
 
 async def _roll_back_in_thread(connection: Any, thread: SerialExecutor | None) -> None:

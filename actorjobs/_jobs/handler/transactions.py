@@ -120,6 +120,14 @@ def is_in_transaction(value: Any) -> bool:
     return False
 
 
+def count_changes(value: Any) -> int | None:
+    """Return the number of rows that an open SQLite connection has changed, or else `None`."""
+    if _is_instance(value, "sqlite3", "Connection") or _is_instance(value, "aiosqlite", "Connection"):
+        with suppress(Exception):  # The connection is closed.
+            return int(value.total_changes)
+    return None
+
+
 def _is_autocommitted(owner: Any) -> bool:
     return owner.get_transaction() in _autocommitted and not _has_changes(owner)
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sqlite3
+import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from pkgutil import resolve_name
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import aiosqlite
@@ -24,7 +26,7 @@ from actorjobs._engine import rollback
 from actorjobs._jobs.handler.actor_connections import find_open_connections
 from tests.features.actors import ledger_jobs as jobs
 from tests.features.actors.ledger_jobs import Clerk, Transfer, insert
-from tests.support.waiting import until
+from tests.support.waiting import TIMEOUT_SECONDS, until
 
 ISOLATIONS = [None, pytest.param("process", marks=pytest.mark.slow)]
 
@@ -51,7 +53,8 @@ async def perform(url: str, queue: aj.Queue, job: Any, *payloads: Any) -> dict[s
         assert runtime._session.worker is not None
         [pool] = runtime._session.worker.pools
         for number, payload in enumerate(payloads, 1):
-            await job.options(tenant=f"tenant-{number}").dispatch(payload)
+            target: Any = job() if inspect.isclass(job) else job
+            await target.options(tenant=f"tenant-{number}").dispatch(payload)
             await until(lambda number=number: pool.load.settled == number)
         assert pool.actor_status is not None
         return dict(pool.actor_status.restarts)
@@ -74,7 +77,7 @@ class TestOutcomes:
         await perform(sqlite_url, aj.Queue(1, actor=Clerk), jobs.plain, Transfer(cents=5, ending=ending))
         assert read(ledger) == []
 
-    @pytest.mark.parametrize(("job", "ending"), [(jobs.plain, "return"), (jobs.durable, "suspend")])
+    @pytest.mark.parametrize(("job", "ending"), [(jobs.plain, "return"), (jobs.sleeper, "return")])
     async def test_finished_work_is_not_rolled_back(self, sqlite_url: str, ledger: Path, job: Any, ending: str) -> None:
         restarts = await perform(sqlite_url, aj.Queue(1, actor=Clerk), job, Transfer(cents=5, ending=ending))
         assert (read(ledger), restarts) == ([-5, 5], {})
@@ -141,6 +144,112 @@ class TestOutcomes:
         assert read(ledger) == [5]
 
 
+class TestChecks:
+    @pytest.mark.slow_variants
+    @pytest.mark.parametrize("isolation", ISOLATIONS)
+    @pytest.mark.parametrize(
+        ("actor", "job"), [(jobs.CheckedClerk, jobs.plain), (jobs.AsyncClerk, jobs.Deposit)], ids=["def", "async"]
+    )
+    async def test_transaction_of_a_check_keeps_the_actor(
+        self, sqlite_url: str, ledger: Path, actor: Any, job: Any, isolation: Any
+    ) -> None:
+        early = Transfer(cents=9, ending="early error")
+        transfers = [early, early, Transfer(cents=5, ending="snooze"), Transfer(cents=1), early]
+        restarts = await perform(sqlite_url, aj.Queue(1, actor=actor, isolation=isolation), job, *transfers)
+        assert (read(ledger), restarts) == ([-1, 1], {"interrupted": 1})
+
+    async def test_check_keeps_an_earlier_transaction(self, sqlite_url: str, ledger: Path) -> None:
+        transfers = [Transfer(cents=5, ending="return"), Transfer(cents=1)]
+        await perform(sqlite_url, aj.Queue(1, actor=jobs.CheckedClerk), jobs.plain, *transfers)
+        assert read(ledger) == [-5, 5, -1, 1]
+
+    async def test_check_spares_a_shared_connection(
+        self, sqlite_url: str, ledger: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        class Sharer(aj.Actor):
+            async def on_start(self) -> None:
+                self.db = db
+
+            async def is_alive(self) -> bool:
+                db.execute(insert(5))  # A request writes during the check.
+                return True
+
+        @aj.job("ledger:commit")
+        async def commit(cents: int) -> None:
+            db.commit()
+
+        with closing(sqlite3.connect(ledger)) as db:
+            monkeypatch.setattr(jobs, "db", db, raising=False)
+            await perform(sqlite_url, aj.Queue(1, actor=Sharer), commit, 0)
+        assert read(ledger) == [5]
+
+
+class TestSteps:
+    @pytest.mark.slow_variants
+    @pytest.mark.parametrize("isolation", ISOLATIONS)
+    @pytest.mark.parametrize(
+        ("actor", "job"), [(Clerk, jobs.durable), (jobs.Cashier, jobs.async_durable)], ids=["def", "async"]
+    )
+    async def test_step_cannot_leave_its_writes_uncommitted(
+        self, sqlite_url: str, ledger: Path, actor: Any, job: Any, isolation: Any
+    ) -> None:
+        queues = {"default": aj.Queue(1, actor=actor, isolation=isolation)}
+        async with aj.Runtime(store=sqlite_url, jobs=[job], queues=queues) as runtime:
+            run = await job.dispatch(Transfer(cents=5, ending="return"))
+            with pytest.raises(aj.RunFailed, match="open at the end of step 'book'"):
+                await run.result(timeout=TIMEOUT_SECONDS)
+            assert "done" not in [step.state for step in await runtime.runs.steps(run.id)]
+            await (await job.dispatch(Transfer(cents=1))).result(timeout=TIMEOUT_SECONDS)
+        assert read(ledger) == [-1, 1]
+
+    async def succeed(self, url: str, handler: Any) -> None:
+        job = aj.job("ledger:steps", retries=0)(handler)
+        async with aj.Runtime(store=url, jobs=[job], queues={"default": aj.Queue(1, actor=jobs.Cashier)}):
+            await (await job.dispatch()).result(timeout=TIMEOUT_SECONDS)
+
+    async def test_steps_can_read_and_commit_inside_a_transaction(self, sqlite_url: str, ledger: Path) -> None:
+        async def handler(ctx: aj.DurableContext) -> None:
+            async def run(*statements: str) -> None:
+                for statement in statements:
+                    await ctx.actor(jobs.Cashier).db.execute_fetchall(statement)
+
+            await ctx.step("commit", run, insert(1), "COMMIT")
+            await ctx.step("read", run, "BEGIN", "SELECT * FROM ledger")
+            await ctx.step("commit like autocommit=False", run, insert(2), "COMMIT", "BEGIN")
+            await ctx.step("read again", run, "SELECT * FROM ledger")
+
+        await self.succeed(sqlite_url, handler)
+        assert read(ledger) == [1, 2]
+
+    async def test_step_can_end_while_another_branch_is_writing(self, sqlite_url: str, ledger: Path) -> None:
+        is_reading = asyncio.Event()
+        has_written = asyncio.Event()
+        has_read = asyncio.Event()
+
+        async def handler(ctx: aj.DurableContext) -> None:
+            db = ctx.actor(jobs.Cashier).db
+
+            async def wait() -> None:
+                is_reading.set()
+                await has_written.wait()
+
+            async def read_first() -> None:
+                await ctx.step("read", wait)
+                has_read.set()
+
+            async def write() -> None:
+                await is_reading.wait()
+                await db.execute(insert(1))
+                has_written.set()
+                await has_read.wait()
+                await db.commit()
+
+            await ctx.gather(read_first(), ctx.step("write", write))
+
+        await self.succeed(sqlite_url, handler)
+        assert read(ledger) == [1]
+
+
 async def resolve(result: Any) -> Any:
     return await result if inspect.isawaitable(result) else result
 
@@ -156,11 +265,15 @@ async def execute(db: Any, statement: str) -> None:
 
 
 async def check_library(store_url: str, connect: Connect, count_rows: Callable[[], Awaitable[int]]) -> None:
-    """Check that a library's idle connection keeps the actor, and that its open transaction is undone."""
+    """Check that a check's transaction keeps the actor, and that a handler's transaction is undone."""
 
     class Keeper(aj.Actor):
         async def on_start(self) -> None:
             self.db = await resolve(connect())
+
+        async def is_alive(self) -> bool:
+            await execute(self.db, "SELECT 1")
+            return True
 
         async def on_stop(self) -> None:
             await (resolve(self.db.commit()) if hasattr(self.db, "commit") else self.db.execute("COMMIT"))
@@ -280,6 +393,53 @@ class TestSearch:
         actor.app = Repository(db)
         vars(actor)["db"] = db
         assert find_open_connections(actor) == []
+
+    @pytest.fixture
+    def module(self, monkeypatch: pytest.MonkeyPatch) -> Any:
+        module = ModuleType("shop_database")
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+        return module
+
+    @pytest.mark.slow_variants
+    @pytest.mark.parametrize(
+        "wrap",
+        [
+            lambda db: db,
+            Repository,
+            lambda db: SimpleNamespace(db=db),
+            lambda db: {"main": db},
+            lambda db: type("Database", (), {"db": db}),
+        ],
+        ids=["global", "slot", "attribute", "item", "class attribute"],
+    )
+    def test_connection_of_a_module_is_left_alone(self, db: Any, module: Any, wrap: Callable[[Any], Any]) -> None:
+        actor = aj.Actor()
+        vars(actor)["db"] = db
+        module.database = wrap(db)
+        assert find_open_connections(actor) == []
+
+    def test_reference_to_the_actor_does_not_share_its_connection(self, db: Any, module: Any) -> None:
+        actor = aj.Actor()
+        vars(actor)["db"] = db
+        actor.app = Repository(actor)
+        module.actor = actor
+        module.actors = [actor]
+        module.holder = Repository(actor)
+        assert find_open_connections(actor) == [db]
+
+    def test_lazy_proxy_in_a_module_is_not_loaded(self, db: Any, module: Any) -> None:
+        loads: list[str] = []
+
+        class Proxy:
+            __slots__ = ("target",)
+
+            def __getattribute__(self, name: str) -> None:
+                loads.append(name)
+
+        actor = aj.Actor()
+        vars(actor)["db"] = db
+        module.proxy = Proxy()
+        assert (find_open_connections(actor), loads) == ([db], [])
 
     def test_connection_in_autocommit_mode_has_nothing_to_roll_back(self, ledger: Path) -> None:
         actor = aj.Actor()
