@@ -71,12 +71,12 @@ def _join_choices(choices: Sequence[str]) -> str:
     return f"{', '.join(choices[:-1])} or {choices[-1]}"
 
 
-async def open_database(url: str, clock: Clock, *, inline: bool = False) -> Database:
+async def open_database(url: str, clock: Clock, *, inline: bool = False, path: str | None = None) -> Database:
     """Create the `Database` for a URL.
 
-    With `inline`, its transactions may block the calling thread.
+    With `inline`, its transactions may block the calling thread. `path` replaces the URL's file.
     """
-    parsed = parse_url(url)
+    parsed = parse_url(url).set(database=path)
     backend = get_backend(parsed)
     source = get_source(url)
     credentials = None if source is None else CredentialSource(source, parse_url)

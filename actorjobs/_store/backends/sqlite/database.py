@@ -151,7 +151,7 @@ class SqliteDatabase(Database):
         Without `durable`, commits are not synced to disk. This is meant for tests with
         a virtual clock.
         """
-        self.url = _validate_url(url)
+        self.url = _resolve_url(url)
         self._in_memory = is_in_memory(self.url)
         self._lock_timeout = lock_timeout
         self._writer_engine = _create_engine(self.url, lock_timeout, durable=durable)
@@ -415,7 +415,7 @@ def _create_engine(url: URL, lock_timeout: float, *, writer: bool = True, durabl
 
     SQLAlchemy caches statements per dialect object, and `create_engine` always creates a new one.
     """
-    path = ":memory:" if is_in_memory(url) else os.path.abspath(str(url.database))
+    path = url.database or ":memory:"
 
     def connect() -> Any:
         if not is_in_memory(url):
@@ -531,7 +531,8 @@ def _file_identity(url: URL) -> tuple[int, int] | None:
     return stat.st_dev, stat.st_ino
 
 
-def _validate_url(url: URL) -> URL:
+def _resolve_url(url: URL) -> URL:
+    """Validate a URL and make its path absolute, because the working directory may change."""
     if url.host or url.password:
         raise InvalidOption(
             "A SQLite URL cannot have a host or password. Expected sqlite:///relative.db or sqlite:////absolute.db."
@@ -540,22 +541,20 @@ def _validate_url(url: URL) -> URL:
         raise InvalidOption(f"A SQLite URL takes no options, got: {', '.join(url.query)}.")
     if is_in_memory(url):
         return url
-    path = Path(str(url.database))
+    path = Path(os.path.abspath(str(url.database)))
     if path.is_dir():
         raise InvalidOption(f"{path} is a directory. Specify a file, such as sqlite:///{path}/actorjobs.db.")
-    if not path.absolute().parent.is_dir():
-        raise InvalidOption(
-            f"The directory {path.absolute().parent} does not exist. Create it, or choose another file."
-        )
+    if not path.parent.is_dir():
+        raise InvalidOption(f"The directory {path.parent} does not exist. Create it, or choose another file.")
     if path.resolve() in _open_in_parent:
         raise InvalidOption(
             f"This process was forked while its parent had {path} open, which SQLite does not support. "
             "Open the runtime after the fork (for Gunicorn, omit --preload), or use the 'spawn' start method "
             "of multiprocessing."
         )
-    kind = file_system(path.absolute().parent)
+    kind = file_system(path.parent)
     if kind in NETWORK_FILE_SYSTEMS:
         raise InvalidOption(
             f"{path} is on a network file system ({kind}), where SQLite can lose data. Use a local disk."
         )
-    return url
+    return url.set(database=str(path))
