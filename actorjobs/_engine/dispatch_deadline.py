@@ -16,11 +16,10 @@ from contextvars import Context
 from dataclasses import dataclass
 
 from actorjobs._store.execution.insert_progress import InsertProgress
-from actorjobs._store.sql.database import STALL_CAUSE
+from actorjobs._store.sql.database import STALL_CAUSE, STALL_SECONDS
 from actorjobs._tasks import Cancellation
 from actorjobs.errors import StoreUnavailable
 
-STALL_SECONDS = 20.0
 TICK_SECONDS = 0.5
 
 

@@ -24,6 +24,8 @@ _Wait: TypeAlias = asyncio.Future[RunStamp | None]
 
 SIGNAL_AFTER_SECONDS = 0.03
 """The age at which a wait requests a signal. Until then, its polls are frequent enough."""
+LISTEN_SECONDS = 2.0
+"""The time for which a process keeps listening for signals after its last wait."""
 SEARCH_PAUSE_FACTOR = 10
 """The pause after a search for failed dependencies, as a multiple of its duration."""
 
@@ -182,7 +184,9 @@ class Results(Subscriber):
         while True:
             self._has_new_poll.clear()
             if not self._polls:
-                await self._has_new_poll.wait()
+                is_idle = not await wait_for_event(self._has_new_poll, LISTEN_SECONDS)
+                if is_idle and await self._store.result_signals.stop_listening():
+                    await self._has_new_poll.wait()
                 continue
             first = min(self._polls)
             delay = first - time.monotonic()

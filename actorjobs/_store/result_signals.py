@@ -2,7 +2,8 @@
 
 A waiting process sends a *request* on the workers' channel. The worker that finishes the run
 then sends a *signal* on a separate channel, so that waiting processes receive nothing about
-the queues. A run without a waiting caller causes no notification.
+the queues. A run without a waiting caller causes no notification. The server still wakes every
+listening session for a notification on any channel, so a process listens only while it has waits.
 
 Both are only hints. A worker misses a request if it was not listening at the time or runs an
 older release, and a run can finish in a client. Waits therefore keep polling at the same pace.
@@ -42,6 +43,10 @@ class ResultSignals:
         if await self._database.listen_for_results(on_signal):
             for page in batched(run_ids, MAX_REQUEST_SIZE):
                 self._database.notify(" ".join([self._topic, *page]), math.inf)
+
+    async def stop_listening(self) -> bool:
+        """Stop receiving signals until the next request, or return `False` to be called again later."""
+        return await self._database.stop_listening_for_results()
 
     def record_request(self, run_ids: Sequence[str]) -> None:
         self._requested |= dict.fromkeys(run_ids)

@@ -29,6 +29,8 @@ class Waits:
         self.queries: list[list[str]] = []
         self.requests: list[list[str]] = []
         self.is_available = True
+        self.stops = 0
+        self.can_stop = True
         self.callers: list[asyncio.Task[bool]] = []
         store: Any = self
         store.runs = self
@@ -48,6 +50,10 @@ class Waits:
 
     async def request(self, run_ids: Sequence[str], _on_signal: object) -> None:
         self.requests.append(list(run_ids))
+
+    async def stop_listening(self) -> bool:
+        self.stops += 1
+        return self.can_stop
 
     def signal(self, run_id: str) -> None: ...
 
@@ -208,3 +214,17 @@ async def test_slow_search_for_failed_dependencies_is_repeated_less_often(
     for _ in range(5):
         await waits.poll()
     assert wait.result()
+
+
+async def test_listening_stops_after_the_last_wait_as_soon_as_it_can(waits: Waits) -> None:
+    caller = await waits.start("a")
+    await waits.real_time.advance(2 * results_module.LISTEN_SECONDS)
+    caller.cancel()
+    await waits.poll()
+    await waits.poll()
+    assert waits.stops == 0
+
+    for can_stop, stops in [(False, 1), (True, 2), (True, 2)]:
+        waits.can_stop = can_stop
+        await waits.real_time.advance(results_module.LISTEN_SECONDS)
+        assert waits.stops == stops

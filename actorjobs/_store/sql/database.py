@@ -46,6 +46,8 @@ Atomic: TypeAlias = Callable[[], AbstractContextManager[Any]]
 """A function that opens a transaction, or a savepoint if a transaction is already open."""
 
 TIMEOUT_SECONDS = 10.0
+STALL_SECONDS = 20.0
+"""The time that a dispatch or a new connection waits, in which a paused serverless database can resume."""
 STALL_CAUSE = "The likely cause is a lock, or a database that is frozen, overloaded, or unreachable."
 
 
@@ -216,6 +218,10 @@ class Database(ABC):
     async def listen_for_results(self, on_signal: Callable[[str], None]) -> bool:
         """Ensure that `on_signal` receives the run IDs of `signal_result`, or return `False`."""
         return False
+
+    async def stop_listening_for_results(self) -> bool:
+        """Undo `listen_for_results`, or return `False` if its connection may be in use."""
+        return True
 
     def signal_result(self, run_id: str) -> None:
         """Tell other processes that a run has finished, without blocking or raising."""

@@ -14,11 +14,13 @@ from uuid import uuid4
 import asyncpg
 import pytest
 from sqlalchemy.engine import make_url
+from sqlalchemy.util import await_only
 
 import actorjobs as aj
 from actorjobs._engine import results
 from actorjobs._runtime.internals import get_store
 from actorjobs._store import result_signals
+from actorjobs._store.backends.postgres.result_channel import RESULT_CHANNEL
 from actorjobs._store.result_signals import ResultSignals
 from tests.brokers.topologies import forget
 from tests.store.backends.postgres.test_pgbouncer import pgbouncer, render_url
@@ -196,6 +198,67 @@ async def test_only_awaited_runs_are_signaled_and_the_client_hears_nothing_else(
         return list(connection.exec_driver_sql("SELECT pg_listening_channels()").scalars())
 
     assert "actorjobs" not in await get_store(processes.client)._database.read(list_channels)
+
+
+def read_session(connection: Any) -> tuple[int, list[str]]:
+    """Return a connection's process ID and channels."""
+    return tuple(connection.exec_driver_sql("SELECT pg_backend_pid(), ARRAY(SELECT pg_listening_channels())").one())
+
+
+@pytest.mark.usefixtures("_poll_once")
+async def test_client_listens_only_while_it_waits(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    stopped: list[bool] = []
+    stop_listening = ResultSignals.stop_listening
+
+    async def record(self: ResultSignals) -> bool:
+        has_stopped = await stop_listening(self)
+        if has_stopped and self is store.result_signals:
+            stopped.append(True)
+        return has_stopped
+
+    async with open_processes(postgres_url, monkeypatch) as processes:
+        store = get_store(processes.client)
+        monkeypatch.setattr(ResultSignals, "stop_listening", record)
+        monkeypatch.setattr(results, "LISTEN_SECONDS", 0.01)
+        for _ in range(2):
+            Gate.opened.clear()
+            result = await processes.wait_for(await processes.client.dispatch(work.envelope()))
+            stopped.clear()
+            Gate.opened.set()
+            assert await result == "done"
+            waiter = processes.client._session._results
+            waiter._polls.clear()  # `_poll_once` has postponed the poll that finds no wait.
+            waiter._has_new_poll.set()
+            await until(lambda: stopped)
+            sessions = await asyncio.gather(*(store._database.read(read_session) for _ in range(50)))
+            assert not any(channels for _, channels in sessions)
+
+
+async def test_listener_stops_without_disturbing_its_connection(postgres_url: str) -> None:
+    async with aj.Runtime(store=postgres_url).client() as client:
+        database: Any = get_store(client)._database
+        assert await database.listen_for_results(print)
+        pid, channels = await database.read(read_session)
+        assert channels == [RESULT_CHANNEL]
+
+        def stop_while_in_use(connection: Any) -> bool:
+            return await_only(database.stop_listening_for_results())
+
+        assert not await database.read(stop_while_in_use)
+        assert await database.stop_listening_for_results()
+        assert await database.read(read_session) == (pid, [])
+
+
+async def test_query_does_not_share_a_connection_that_is_ceasing_to_listen(postgres_url: str) -> None:
+    async with aj.Runtime(store=postgres_url).client() as client:
+        database: Any = get_store(client)._database
+        assert await database.listen_for_results(print)
+        has_stopped, (_, channels) = await asyncio.gather(
+            database.stop_listening_for_results(), database.read(read_session)
+        )
+        assert (has_stopped, channels, database._open_connections) == (True, [], 1)
+        assert await database.listen_for_results(print)
+        assert (await database.read(read_session))[1] == [RESULT_CHANNEL]
 
 
 async def test_merged_run_returns_the_result_of_its_duplicate(processes: Processes) -> None:

@@ -29,7 +29,7 @@ from actorjobs._store.backends.mysql.topology import check_topology
 from actorjobs._store.backends.mysql.urls import OPTIONS
 from actorjobs._store.backends.url_options import check_no_other_options, pop_choice, pop_connect_timeout, read_options
 from actorjobs._store.sql.credentials import CredentialSource
-from actorjobs._store.sql.database import WriteKind
+from actorjobs._store.sql.database import STALL_SECONDS, WriteKind
 from actorjobs._store.sql.pooled import (
     IDLE_TRANSACTION_SECONDS,
     PooledDatabase,
@@ -42,7 +42,6 @@ from actorjobs.errors import InvalidOption
 T = TypeVar("T")
 
 TRANSACTION_TIMEOUT_SECONDS = 30.0
-CONNECT_TIMEOUT_SECONDS = 10
 MAX_RESTARTS = 5
 """The number of times that a transaction restarts after `KeyTaken`, before it risks a deadlock instead."""
 _DATA_ERROR_CODES = frozenset({1118, 1406, 3140, 3141, 4025})
@@ -234,7 +233,7 @@ def _driver_settings(url: URL) -> tuple[URL, dict[str, Any], dict[str, Any]]:
     arguments: dict[str, Any] = {
         "charset": "utf8mb4",
         "init_command": _SESSION,
-        "connect_timeout": pop_connect_timeout(query) or CONNECT_TIMEOUT_SECONDS,
+        "connect_timeout": pop_connect_timeout(query) or STALL_SECONDS,
     }
     # The server converts between utf8mb4 and any column's character set, so no other is needed.
     charset = query.pop("charset", "utf8mb4")

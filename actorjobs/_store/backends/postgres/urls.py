@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from typing import Any
+from urllib.parse import unquote
 
 from sqlalchemy.engine import URL, make_url
 
@@ -28,7 +29,7 @@ FIXED_OPTIONS = {
 OPTIONS = (
     *("sslmode", "sslrootcert", "sslcert", "sslkey", "sslpassword", "sslcrl", "sslnegotiation", "channel_binding"),
     *("connect_timeout", "options", "target_session_attrs", "application_name", "fallback_application_name"),
-    *("host", "port", "user", "password", "passfile", "keepalives", *_TCP_OPTIONS, *FIXED_OPTIONS),
+    *("host", "unix_sock", "port", "user", "password", "passfile", "keepalives", *_TCP_OPTIONS, *FIXED_OPTIONS),
     *("pool_size", "listen", "prepared_statements", "prepared_statement_cache_size", "pgbouncer"),
 )
 
@@ -44,7 +45,7 @@ def parse_url(text: str) -> URL:
     if match is None:
         url = make_url(text)
     else:
-        hosts = [("host", host) for host in match["hosts"].split(",")]
+        hosts = [("host", unquote(host)) for host in match["hosts"].split(",")]
         url = make_url(match["before"] + match["after"]).update_query_pairs(hosts)
     url = _move_login(url)
     return url.set(drivername="postgresql") if url.get_backend_name() == "postgres" else url
