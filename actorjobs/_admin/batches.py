@@ -58,7 +58,7 @@ from actorjobs._store.store import Store
 from actorjobs._support.pacing import sleep_until_poll
 from actorjobs._support.text import plural
 from actorjobs._support.validation import Tenant, check_integer
-from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict, WorkerIncompatible
+from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict, StoreUnavailable, WorkerIncompatible
 
 logger = logging.getLogger("actorjobs.store")
 
@@ -334,6 +334,7 @@ class Batches:
         Raises:
             RunNotFound: The batch does not exist.
             PolicyDenied: The policy does not allow listing the runs of its tenant.
+            StoreUnavailable: The first read failed. Later reads wait for the store.
         """
 
         async def get_for_all(batch_ids: Sequence[str]) -> Sequence[BatchInfo]:
@@ -344,7 +345,12 @@ class Batches:
         started_at = time.monotonic()
         with ExitStack() as waiting:
             while True:
-                info = await poll(batch_id)
+                try:
+                    info = await poll(batch_id)
+                except StoreUnavailable:
+                    if previous is None:
+                        raise
+                    info = previous
                 await self._guard.require("read", "batch", tenant=info.tenant)
                 if info != previous:
                     waiting.close()  # The caller is not waiting while it handles a change.

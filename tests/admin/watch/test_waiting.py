@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 from contextlib import aclosing
 from typing import Any
@@ -10,8 +11,11 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._runtime.internals import get_store
+from actorjobs._store.admin.runs import RunStore
 from actorjobs._store.context import MAX_POLLED_BYTES, StoreContext
+from actorjobs._store.dependencies.batches import BatchStore
 from tests.conftest import MakeRuntime
+from tests.support.waiting import until
 
 LARGE = "x" * MAX_POLLED_BYTES
 
@@ -104,3 +108,52 @@ async def test_policy_receives_the_whole_run(make_runtime: MakeRuntime) -> None:
         assert [entry async for entry in run.events()]
         assert [entry async for entry in run.read_stream()] == []
     assert [payload["document"] for payload in payloads] == [LARGE] * 4
+
+
+def break_reads(patch: pytest.MonkeyPatch, store: type, method: str) -> list[object]:
+    """Make a store's method fail, and return the list of its calls."""
+    failures: list[object] = []
+
+    def fail(*arguments: object, **_options: object) -> None:
+        failures.append(arguments)
+        raise aj.StoreUnavailable("The connection was refused.")
+
+    patch.setattr(store, method, fail)
+    return failures
+
+
+async def test_result_outlasts_an_outage_until_its_timeout(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with make_runtime(convert, publish) as runtime:
+        await runtime.queues.pause("default")
+        run = await convert.dispatch("text")
+        result = asyncio.create_task(run.result())
+        await until(lambda: runtime._session._results.waiters)
+        with monkeypatch.context() as outage:
+            failures = break_reads(outage, RunStore, "_fetch_whole")
+            with pytest.raises(aj.StoreUnavailable):
+                await run.result(timeout=0.01)
+            failures.clear()
+            await runtime.queues.resume("default")
+            await until(lambda: len(failures) > 1 or result.done())
+        assert await result == "text"
+
+
+async def test_only_the_first_read_of_a_batch_fails_in_an_outage(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with make_runtime(publish) as runtime:
+        await runtime.queues.pause("default")
+        async with runtime.batch("reports") as batch:
+            await batch.dispatch(publish)
+        async with aclosing(runtime.batches.events(batch.id)) as events:
+            first = await anext(events)
+            with monkeypatch.context() as outage:
+                failures = break_reads(outage, BatchStore, "get")
+                change = asyncio.ensure_future(anext(events))
+                await until(lambda: len(failures) > 1 or change.done())
+                with pytest.raises(aj.StoreUnavailable):
+                    await anext(runtime.batches.events(batch.id))
+            await runtime.queues.resume("default")
+            assert await change != first
