@@ -111,6 +111,8 @@ class ServerInfo:
     """The sequences that would generate an ID that is already taken."""
     sequence_repair: str = ""
     """The SQL that repairs the stale sequences."""
+    exposed_tables: Sequence[str] = ()
+    """The store's tables that Supabase's role for anonymous requests can read."""
 
 
 Blockers: TypeAlias = tuple[list[OldTransaction], list[OldTransaction]]

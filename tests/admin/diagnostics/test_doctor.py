@@ -154,6 +154,33 @@ async def test_reports_that_transactions_could_not_be_listed(
         assert "not checked, because the server could not list them" in str(await runtime.diagnose())
 
 
+async def test_tables_that_anon_can_read_are_reported_with_a_working_repair(
+    postgres_url: str, make_runtime: MakeRuntime
+) -> None:
+    async with make_runtime(nothing, store=postgres_url).client() as runtime:
+
+        async def diagnose_after(*statements: str) -> list[doctor.Finding]:
+            async with runtime.store.engine.begin() as connection:
+                for statement in statements:
+                    await connection.execute(text(statement))
+            return [finding for finding in await runtime.diagnose() if finding.check == "privileges"]
+
+        # A role belongs to the whole server, so this role is never dropped. It cannot log in.
+        create_role = "DO $$ BEGIN CREATE ROLE anon; EXCEPTION WHEN duplicate_object THEN NULL; END $$"
+        assert await diagnose_after(create_role, "CREATE TABLE orders ()", "GRANT SELECT ON orders TO anon") == []
+        grants = ["GRANT ALL ON actorjobs_runs TO anon", "GRANT SELECT (id) ON actorjobs_events TO PUBLIC"]
+        assert await diagnose_after(*grants, "REVOKE USAGE ON SCHEMA public FROM PUBLIC") == []
+
+        [finding] = await diagnose_after("GRANT USAGE ON SCHEMA public TO PUBLIC")
+        assert (finding.level, "2 tables" in finding.message) == ("warning", True)
+        assert await diagnose_after(finding.advice.partition("run: ")[2]) == []
+
+        [finding] = await diagnose_after(*grants, "ALTER TABLE actorjobs_runs ENABLE ROW LEVEL SECURITY")
+        assert " ON public.actorjobs_events FROM " in finding.advice
+        await diagnose_after("ALTER TABLE actorjobs_runs DISABLE ROW LEVEL SECURITY", "DROP TABLE orders")
+        assert await diagnose_after("REVOKE ALL ON actorjobs_runs, actorjobs_events FROM PUBLIC, anon") == []
+
+
 async def test_stale_sequences_are_reported_with_a_working_repair(postgres_url: str, make_runtime: MakeRuntime) -> None:
     async with make_runtime(nothing, store=postgres_url).client() as runtime:
 

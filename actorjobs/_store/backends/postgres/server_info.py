@@ -73,6 +73,14 @@ WHERE datname = current_database() AND backend_type = 'client backend' AND wait_
 ORDER BY xact_start
 """)
 
+_EXPOSED_TABLES = text("""
+SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class stored
+JOIN pg_roles anon ON rolname = 'anon'
+WHERE starts_with(relname, 'actorjobs_') AND relkind = 'r' AND pg_table_is_visible(stored.oid) AND NOT relrowsecurity
+  AND has_schema_privilege(anon.oid, relnamespace, 'USAGE') AND has_any_column_privilege(anon.oid, stored.oid, 'SELECT')
+ORDER BY relname
+""")
+
 
 def busy_connections(url: URL) -> int:
     """Return the number of server connections that a busy worker holds."""
@@ -82,6 +90,8 @@ def busy_connections(url: URL) -> int:
 
 async def read_server_info(database: Database) -> ServerInfo:
     info = await inspect_server(database, _read_connections, _read_blockers, read_replication)
+    exposed = await database.read(lambda connection: connection.scalars(_EXPOSED_TABLES).all())
+    info = replace(info, exposed_tables=exposed)
     try:
         stale = await database.read(find_stale_sequences)
     except StorePermissionDenied:  # This user cannot read one of the tables.
