@@ -58,8 +58,8 @@ EXIT_FORCED = 3
 FORCE_STOP_TIMEOUT = 8.0
 STARTUP_CLEANUP_TIMEOUT = 5.0
 """The seconds after the grace period for which a canceled startup may delay the exit."""
-GC_THRESHOLD = 10_000
-"""The number of allocations that triggers a young-generation garbage collection."""
+GC_THRESHOLD = 2_000
+"""Python 3.13's first garbage collection threshold. A higher value retains more of the handlers' garbage."""
 RESCUE_CHECK_INTERVAL = 0.5
 MAX_PURGE_WAIT = 30.0
 """The seconds for which a purge may delay the exit of a burst worker."""
@@ -195,7 +195,8 @@ def freeze_gc() -> None:
     """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(GC_THRESHOLD, *gc.get_threshold()[1:])
+    if 0 < gc.get_threshold()[0] < GC_THRESHOLD:  # 0 disables collection.
+        gc.set_threshold(GC_THRESHOLD)
 
 
 def run_on_uvloop(coroutine: Coroutine[Any, Any, T]) -> T:
