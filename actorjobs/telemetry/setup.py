@@ -45,6 +45,9 @@ FLUSH_SECONDS: Final = 5.0
 MAX_PENDING_SPANS: Final = 32_768
 """The default size of the export queue. A busy worker fills the SDK's 2,048 during one slow export."""
 
+MAX_BATCH_SPANS: Final = 200
+"""The default size of an export. 200 failed spans fit New Relic's limit of 1 MB, for less CPU time than gzip."""
+
 _INSTANCE_SUFFIX: Final = secrets.token_hex(4)
 """A random part of the instance ID, because containers can share a hostname and a PID."""
 
@@ -207,8 +210,9 @@ class ProviderSetup:
 
         provider = TracerProvider(resource=_create_resource(self._service_name), shutdown_on_exit=False)
         queue_size = None if os.environ.get("OTEL_BSP_MAX_QUEUE_SIZE") else MAX_PENDING_SPANS
+        batch_size = None if os.environ.get("OTEL_BSP_MAX_EXPORT_BATCH_SIZE") else MAX_BATCH_SPANS
         for exporter in exporters:
-            provider.add_span_processor(BatchSpanProcessor(exporter, max_queue_size=queue_size))
+            provider.add_span_processor(BatchSpanProcessor(exporter, queue_size, max_export_batch_size=batch_size))
         return provider
 
     def _create_meter_provider(self, readers: Sequence[MetricReader]) -> MeterProvider | None:

@@ -9,11 +9,14 @@ from collections.abc import Iterator
 import pytest
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
-from opentelemetry.sdk.trace import SpanProcessor
+from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 
+from actorjobs._codec import truncate_error
 from actorjobs.telemetry._exporters import build_http_url, choose_protocol, create_exporters
+from actorjobs.telemetry._tracing.errors import record as record_error
 from actorjobs.telemetry.setup import MAX_PENDING_SPANS, ProviderSetup
 from tests.telemetry.support.trace_backend import serve_traces
+from tests.telemetry.tracing.test_errors import catch, chained
 
 GRPC = "grpc"
 HTTP = "http/protobuf"
@@ -133,10 +136,48 @@ def test_span_queue_is_large_unless_the_environment_sizes_it(
     monkeypatch.setenv("OTEL_BSP_MAX_QUEUE_SIZE", variable)
     sizes: list[int | None] = []
 
-    def create_processor(_exporter: object, *, max_queue_size: int | None) -> SpanProcessor:
+    def create_processor(_exporter: object, max_queue_size: int | None, **_options: object) -> SpanProcessor:
         sizes.append(max_queue_size)
         return SpanProcessor()
 
     monkeypatch.setattr("opentelemetry.sdk.trace.export.BatchSpanProcessor", create_processor)
     ProviderSetup("shop").set_up_traces()
     assert sizes == [size]
+
+
+def export_failures(monkeypatch: pytest.MonkeyPatch, protocol: str, count: int) -> list[int]:
+    """Export spans whose errors exceed the size limits, and return the size of each request."""
+    monkeypatch.setattr("opentelemetry.trace._TRACER_PROVIDER", None)
+    monkeypatch.setattr("opentelemetry.trace.set_tracer_provider", lambda _provider: None)
+    monkeypatch.setattr("actorjobs.telemetry.setup._service_name", None)
+    monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "3600000")
+    error = truncate_error(catch(chained))
+    sizes: list[int] = []
+    with serve_traces(protocol, sizes) as (url, received):
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", url)
+        setup = ProviderSetup("shop")
+        setup.set_up_traces()
+        [provider] = setup.providers
+        assert isinstance(provider, TracerProvider)
+        for _ in range(count):
+            with provider.get_tracer("shop").start_span("attempt") as span:
+                record_error(span, error, is_failure=True)
+        provider.shutdown()
+    assert len(received) == count
+    return sizes
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize(("protocol", "count"), [(HTTP, 350), (HTTP, 600), (GRPC, 600)])
+def test_burst_of_failures_fits_one_megabyte_per_request(
+    monkeypatch: pytest.MonkeyPatch, protocol: str, count: int
+) -> None:
+    sizes = export_failures(monkeypatch, protocol, count)
+    assert max(sizes) < 1_000_000 < sum(sizes)
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize(("size", "count", "requests"), [("2", 6, 3), ("300", 300, 1)])
+def test_environment_sizes_the_batch(monkeypatch: pytest.MonkeyPatch, size: str, count: int, requests: int) -> None:
+    monkeypatch.setenv("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", size)
+    assert len(export_failures(monkeypatch, HTTP, count)) == requests

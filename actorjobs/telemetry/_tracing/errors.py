@@ -1,7 +1,7 @@
 """Record an error on a span, within limits that are much smaller than the store's.
 
-The SDK exports 512 spans at a time, and a gRPC server rejects a whole batch above
-4 MiB. Each span therefore has 8 KiB, of which its error may take half.
+A backend rejects a whole batch above its limit. Our 200 spans must fit New Relic's 1 MB,
+and the SDK's 512 must fit gRPC's 4 MiB. A span therefore has 5 kB, and its error 3.5 kB.
 """
 
 from __future__ import annotations

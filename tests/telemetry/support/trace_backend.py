@@ -12,11 +12,16 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 
 
 @contextmanager
-def serve_traces(protocol: str) -> Iterator[tuple[str, list[tuple[str, str]]]]:
-    """Yield the backend's URL, and a list that gets the service and name of each span."""
+def serve_traces(protocol: str, sizes: list[int] | None = None) -> Iterator[tuple[str, list[tuple[str, str]]]]:
+    """Yield the backend's URL, and a list that gets the service and name of each span.
+
+    `sizes` gets the number of bytes in each request.
+    """
     spans: list[tuple[str, str]] = []
 
     def receive(body: bytes) -> None:
+        if sizes is not None:
+            sizes.append(len(body))
         for group in ExportTraceServiceRequest.FromString(body).resource_spans:
             [service] = [item.value.string_value for item in group.resource.attributes if item.key == "service.name"]
             spans.extend((service, span.name) for scope in group.scope_spans for span in scope.spans)

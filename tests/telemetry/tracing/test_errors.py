@@ -13,6 +13,7 @@ import actorjobs as aj
 from actorjobs._codec import truncate_error
 from actorjobs.telemetry._tracing.errors import record
 from actorjobs.telemetry._tracing.tracer import open_tracing
+from actorjobs.telemetry.setup import MAX_BATCH_SPANS
 from tests.telemetry.conftest import Traces
 from tests.telemetry.support import bulk_app
 from tests.telemetry.support.bulk_app import LONG_MESSAGE, GatewayError, call_library
@@ -30,6 +31,7 @@ def read_event(span: Any) -> dict[str, str]:
 
 def assert_full_batches_fit(traces: Traces) -> None:
     for span in traces.spans:
+        assert encode_spans([span] * MAX_BATCH_SPANS).ByteSize() < 1_000_000
         assert encode_spans([span]).ByteSize() * 512 < 3 * 1024 * 1024
 
 
