@@ -54,20 +54,22 @@ def _is_shared(connection: object, actor: Actor) -> bool:
     sharing: dict[int, bool] = vars(actor).setdefault(_SHARING, {})
     is_shared = sharing.get(id(connection))
     if is_shared is None:
-        is_shared = sharing[id(connection)] = id(connection) in map(id, _list_shared(actor))
+        owners = (actor.app, *(reference() for reference in _actors.valuerefs()))
+        others = [value for owner in owners if owner is not actor for value in _search(owner, is_in_transaction)]
+        is_shared = id(connection) in map(id, others) or id(connection) in map(id, _list_globals())
+        sharing[id(connection)] = is_shared
     return is_shared
 
 
-def _list_shared(actor: Actor) -> Iterator[object]:
-    """Yield the connections of the context and other actors, and every module's globals and their parts."""
-    for owner in (actor.app, *(reference() for reference in _actors.valuerefs())):
-        if owner is not actor:
-            yield from _search(owner, is_in_transaction)
-    variables = _list_references(sys.modules.copy().values())
-    yield from variables
+def _list_globals() -> list[object]:
+    """Return the global variables outside the standard library, and their items and attributes."""
+    modules = [
+        module for name, module in sys.modules.copy().items() if name.split(".")[0] not in sys.stdlib_module_names
+    ]
+    variables = _list_references(modules)
     skipped = (Actor, ModuleType, FunctionType)
-    holders = {id(value): value for value in filter(gc.is_tracked, variables) if not issubclass(type(value), skipped)}
-    yield from _list_references(holders.values())
+    holders = {id(value): value for value in variables if not issubclass(type(value), skipped)}
+    return variables + _list_references(holders.values())
 
 
 def _list_references(values: Iterable[object]) -> list[object]:
