@@ -44,6 +44,7 @@ NEWEST_TESTS = """
 NEWEST_LONG_TESTS = """
     brokers/rabbitmq/hosted project/compatibility/releases/test_upgrade.py project/docs/test_clients.py
     project/docs/test_publishers.py system/test_crash.py::test_no_run_is_lost_on_rabbitmq
+    brokers/rabbitmq/test_membership_on_node.py
     runtime/external/test_order.py::test_events_keep_their_order_through_deploys_while_the_leader_scans
 """
 # A sample of NEWEST_TESTS, for the versions between the oldest and the newest Python.

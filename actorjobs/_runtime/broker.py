@@ -48,11 +48,8 @@ class OpenTopology:
         return [self._rabbitmq.describe_resource(resource) for resource in self._topology.resources(self.queues)]
 
     def describe_transient(self) -> list[str]:
-        """Describe the resources that workers declare, which exist only while they run."""
-        return [
-            f"exchange {self._topology.workers} (fanout, while any worker is connected)",
-            f"queue {self._topology.worker_queue('<id>')} (exclusive, one per connected worker)",
-        ]
+        """Describe the resources that only workers declare, and that another store replaces."""
+        return [f"queue {self._topology.workers} (classic, declared by workers)"]
 
     async def apply(self) -> None:
         """Declare the missing resources.

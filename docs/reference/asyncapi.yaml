@@ -35,15 +35,13 @@ channels:
       rejected: { $ref: "#/components/messages/rejected" }
     bindings:
       amqp: { is: queue, queue: { durable: true, exclusive: false, autoDelete: false } }
-  worker:
-    address: "aj.v2:{namespace}:workers.{id}"
-    description: A connected worker's queue, which carries no messages. It is bound to the auto-delete exchange
-      `aj.v2:{namespace}:workers`, whose arguments identify the store.
+  workers:
+    address: "aj.v2:{namespace}:workers"
+    description: A classic queue that every worker consumes. It carries no messages, and its arguments identify the store.
     parameters:
       namespace: { $ref: "#/components/parameters/namespace" }
-      id: { description: A unique ID for the connection. }
     bindings:
-      amqp: { is: queue, queue: { durable: false, exclusive: true, autoDelete: false } }
+      amqp: { is: queue, queue: { durable: true, exclusive: false, autoDelete: false } }
 
 operations:
   recordJob:

@@ -76,6 +76,10 @@ class BrokerLimitReached(BrokerUnavailable):
     """RabbitMQ has no room for another queue or exchange. The connection stays open."""
 
 
+class BrokerTimeout(BrokerUnavailable):
+    """RabbitMQ has not replied to a request. The connection may still be open."""
+
+
 async def call_driver(work: Awaitable[T], *, timeout: float | None = TIMEOUT_SECONDS) -> T:
     """Await a driver call in a separate task and return its result.
 
@@ -92,7 +96,7 @@ async def call_driver(work: Awaitable[T], *, timeout: float | None = TIMEOUT_SEC
     task.add_done_callback(_retrieve_exception)
     await asyncio.wait({task}, timeout=timeout)
     if not task.done():
-        raise BrokerUnavailable(f"The broker did not respond within {timeout:g} s.")
+        raise BrokerTimeout(f"The broker did not respond within {timeout:g} s.")
     if task.cancelled():
         raise BrokerUnavailable("The connection to the broker was lost.")
     error = task.exception()

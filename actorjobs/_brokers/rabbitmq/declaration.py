@@ -125,7 +125,7 @@ class Declarer:
                     await call_driver(channel.exchange_delete(resource.name))
                 elif isinstance(resource, BrokerQueue):
                     await call_driver(channel.queue_delete(resource.name))
-        await delete_unused_exchange(connection, self.topology.workers)
+        await delete_unused_queue(connection, self.topology.workers)
 
     async def verify(self, connection: Connection, queues: Sequence[str]) -> list[Difference]:
         """Return the differences from the expected topology, without changing anything."""
@@ -154,11 +154,11 @@ async def exists(connection: Connection, queue: str) -> bool:
     return True
 
 
-async def delete_unused_exchange(connection: Connection, name: str) -> bool:
-    """Delete an exchange unless it has a binding, and return whether it is gone."""
+async def delete_unused_queue(connection: Connection, name: str) -> bool:
+    """Delete a classic queue unless it has a consumer, and return whether it is gone."""
     async with connection.temporary_channel() as channel:
         try:
-            await call_driver(channel.exchange_delete(name, if_unused=True))
+            await call_driver(channel.queue_delete(name, if_unused=True))
         except ChannelPreconditionFailed:
             return False
     return True
@@ -256,7 +256,7 @@ def _suggest_fix(difference: Difference, resource: Resource, *, declare_missing:
             "or the queue name (-Q)."
         )
     if difference.kind == "inaccessible" and not declare_missing:
-        return "Since RabbitMQ 4.2.6, a user needs a permission on a resource to see it. Grant write access."
+        return "Grant this user write access to it, or configure access on RabbitMQ 4.2.6 and 4.3.0."
     if difference.kind == "inaccessible":
         exchange = parse_refused_exchange(difference.detail)
         if isinstance(resource, BrokerQueue) and exchange is not None:

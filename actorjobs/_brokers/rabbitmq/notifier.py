@@ -28,7 +28,6 @@ from actorjobs._brokers.notifier import (
     BrokerStats,
     Notifier,
     RecordJob,
-    is_policy_component,
     policy_component,
 )
 from actorjobs._brokers.rabbitmq.cleanup import is_full, scan_rejected
@@ -47,7 +46,6 @@ from actorjobs._brokers.rabbitmq.intake import Intake
 from actorjobs._brokers.rabbitmq.membership import Membership
 from actorjobs._brokers.rabbitmq.notifications import Publisher
 from actorjobs._brokers.rabbitmq.policies import FULL, PolicyMonitor
-from actorjobs._brokers.rabbitmq.replies import is_capacity_limit
 from actorjobs._brokers.rabbitmq.topology import Topology
 from actorjobs._brokers.rabbitmq.url import parse_broker_url
 from actorjobs._model.claims import NextAttempt
@@ -132,10 +130,7 @@ class RabbitNotifier(Notifier):
 
     @property
     def local_errors(self) -> Mapping[str, str]:
-        errors: dict[str, str] = {}
-        for component, error in self.health.items():
-            if is_policy_component(component) or is_capacity_limit(error):
-                errors[component] = error
+        errors = dict(self.health)
         # A session's health includes the duration of the outage, which changes every second.
         for session in (self._publishing, self._consuming):
             component = f"broker {session.role}"
@@ -352,7 +347,7 @@ class RabbitNotifier(Notifier):
                 await self._declarer.shared(connection)
 
     async def _maintain_membership(self, membership: Membership) -> None:
-        """Join again periodically, in case an operator or a policy has deleted the membership."""
+        """Join again periodically, in case the queue was deleted or its node was down."""
         while True:
             await self._clock.sleep(REDECLARE_INTERVAL)
             await membership.join()

@@ -36,6 +36,11 @@ def is_node_down(reply: str) -> bool:
     return bool(_NODE_DOWN.search(reply))
 
 
+def is_mismatch(reply: str, argument: str) -> bool:
+    """Return `True` if this argument differs, even if RabbitMQ has truncated a long reply."""
+    return f"inequivalent arg '{argument}'" in reply
+
+
 def parse_refused_exchange(reply: str) -> str | None:
     """Return the name of the exchange to which access was refused, if any."""
     match = _REFUSED_EXCHANGE.search(reply)

@@ -267,7 +267,7 @@ async def test_late_events_of_an_abandoned_channel_do_not_affect_its_successor(
 
 async def test_consumer_prefetches_one_message_per_slot(worker: Worker, rabbit: RecordingBroker) -> None:
     await asyncio.sleep(2)
-    [consume] = rabbit.sent(Basic.Consume)
+    [consume] = [frame for frame in rabbit.sent(Basic.Consume) if frame.queue == WORK]
     assert not consume.no_ack
     assert rabbit.prefetch_counts(WORK) == [CONCURRENCY]
 
@@ -290,7 +290,7 @@ async def test_fast_pool_prefetches_more_until_it_slows_down(
 async def test_new_consumer_starts_before_the_old_one_is_canceled(worker: Worker, rabbit: RecordingBroker) -> None:
     worker.load.concurrency = 6
     await asyncio.sleep(1)
-    frames = [frame for frame in rabbit.requests if isinstance(frame, Basic.Consume | Basic.Cancel)]
+    _membership, *frames = [frame for frame in rabbit.requests if isinstance(frame, Basic.Consume | Basic.Cancel)]
     assert [frame.name for frame in frames] == ["Basic.Consume", "Basic.Consume", "Basic.Cancel"]
     assert rabbit.prefetch_counts(WORK) == [6]
 

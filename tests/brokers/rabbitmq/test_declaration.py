@@ -81,7 +81,7 @@ async def test_passive_declarer_creates_and_binds_nothing(
     await declarer.shared(recorded_connection)
     assert await declarer.verify(recorded_connection, ["work"]) == []
     rabbit.refuse(Queue.Declare, WORK, ACCESS_REFUSED)
-    with pytest.raises(TopologyMismatch, match="Grant write access"):
+    with pytest.raises(TopologyMismatch, match="Grant this user write access"):
         await declarer.queue(recorded_connection, "work")
     assert {frame.passive for frame in [*rabbit.sent(Queue.Declare), *rabbit.sent(Exchange.Declare)]} == {True}
     assert rabbit.sent(Queue.Bind) == []
@@ -172,8 +172,8 @@ async def test_delete_removes_every_queue_and_exchange(
     recorded_connection: Connection, rabbit: RecordingBroker
 ) -> None:
     await Declarer(TOPOLOGY).delete(recorded_connection, ["work", "other"])
-    assert {frame.queue for frame in rabbit.sent(Queue.Delete)} == {REJECTED, DELAY, WORK, OTHER}
-    assert {frame.exchange for frame in rabbit.sent(Exchange.Delete)} == {DELAY, DELAY_OUT, TOPOLOGY.workers}
+    assert {frame.queue for frame in rabbit.sent(Queue.Delete)} == {REJECTED, DELAY, WORK, OTHER, TOPOLOGY.workers}
+    assert {frame.exchange for frame in rabbit.sent(Exchange.Delete)} == {DELAY, DELAY_OUT}
 
 
 async def test_queue_exists_unless_it_is_not_found_on_a_running_node(

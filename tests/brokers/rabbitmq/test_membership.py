@@ -16,7 +16,7 @@ from pamqp.commands import Basic, Exchange, Queue
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq import Topology, connect_first, parse_broker_url
 from actorjobs._brokers.rabbitmq.connection import Connection
-from actorjobs._brokers.rabbitmq.declaration import fetch_depths
+from actorjobs._brokers.rabbitmq.declaration import delete_unused_queue, fetch_depths
 from actorjobs._brokers.rabbitmq.membership import Membership
 from actorjobs._brokers.rabbitmq.notifier import REDECLARE_INTERVAL
 from actorjobs._store.sql.dialect import Identity
@@ -24,7 +24,7 @@ from actorjobs._support.clock import SystemClock
 from actorjobs.errors import TopologyMismatch
 from tests.brokers.harness import TOPOLOGY, WORK, Worker
 from tests.brokers.pools import quick
-from tests.brokers.recording import ACCESS_REFUSED, PRECONDITION_FAILED, RecordingBroker
+from tests.brokers.recording import ACCESS_REFUSED, NOT_FOUND, PRECONDITION_FAILED, RecordingBroker
 from tests.support.rabbitmq.proxy import Proxy
 from tests.support.waiting import becomes, until
 
@@ -57,8 +57,8 @@ def make_runtime(rabbitmq_server: str, namespace: str, tmp_path: Path) -> Callab
 
 
 def take_namespace(rabbit: RecordingBroker) -> None:
-    rabbit.refuse(Exchange.Declare, TOPOLOGY.workers, PRECONDITION_FAILED, "inequivalent arg 'alternate-exchange'")
-    rabbit.refuse(Exchange.Delete, TOPOLOGY.workers, PRECONDITION_FAILED, "in use")
+    rabbit.refuse(Queue.Declare, TOPOLOGY.workers, PRECONDITION_FAILED, "inequivalent arg 'x-dead-letter-exchange'")
+    rabbit.refuse(Queue.Delete, TOPOLOGY.workers, PRECONDITION_FAILED, "in use")
 
 
 async def test_refused_worker_consumes_nothing(rabbit: RecordingBroker, make_worker: Callable[..., Worker]) -> None:
@@ -75,7 +75,8 @@ async def test_displaced_worker_waits(rabbit: RecordingBroker, worker: Worker, i
         rabbit.link("consume").close()
     await asyncio.sleep(REDECLARE_INTERVAL + 5)
     assert REFUSAL in worker.notifier.health["broker consume"]
-    assert (len(rabbit.sent(Basic.Consume)), rabbit.prefetch_counts(WORK)) == (1, [])
+    assert [frame.queue for frame in rabbit.sent(Basic.Consume)] == [TOPOLOGY.workers, WORK]
+    assert not rabbit.prefetch_counts(WORK)
     rabbit.refusals.clear()
     await asyncio.sleep(10)
     assert rabbit.prefetch_counts(WORK)
@@ -83,18 +84,46 @@ async def test_displaced_worker_waits(rabbit: RecordingBroker, worker: Worker, i
 
 
 @pytest.mark.parametrize(
-    ("code", "reply"), [(ACCESS_REFUSED, "refused"), (PRECONDITION_FAILED, "exchange limit of 21 is reached")]
+    ("code", "reply"),
+    [
+        (ACCESS_REFUSED, "refused"),
+        (PRECONDITION_FAILED, "queue limit in vhost '/' (21) is reached"),
+        (PRECONDITION_FAILED, "inequivalent arg 'x-queue-type'"),
+        (NOT_FOUND, "home node 'rabbit@one' of durable queue is down or inaccessible"),
+    ],
 )
 async def test_worker_that_cannot_join_warns_once_and_consumes(
     rabbit: RecordingBroker, make_worker: Callable[..., Worker], caplog: pytest.LogCaptureFixture, code: int, reply: str
 ) -> None:
-    rabbit.refuse(Exchange.Declare, TOPOLOGY.workers, code, reply)
+    rabbit.refuse(Queue.Declare, TOPOLOGY.workers, code, reply)
     worker = make_worker()
     await worker.start("work")
     await asyncio.sleep(REDECLARE_INTERVAL + 1)
     assert rabbit.prefetch_counts(WORK)
     assert not worker.notifier.health
     assert caplog.text.count("undetected") == 1
+    assert not rabbit.sent(Queue.Delete)
+    rabbit.refusals.clear()
+    await asyncio.sleep(REDECLARE_INTERVAL)
+    assert rabbit.prefetch_counts(TOPOLOGY.workers)
+
+
+async def test_unresponsive_queue_does_not_stop_the_worker(
+    rabbit: RecordingBroker, worker: Worker, caplog: pytest.LogCaptureFixture
+) -> None:
+    link = rabbit.link("consume")
+    rabbit.ignored.add(Basic.Consume)
+    await asyncio.sleep(REDECLARE_INTERVAL + 15)
+    assert "undetected" in caplog.text
+    assert rabbit.link("consume") is link
+    assert not worker.notifier.health
+
+
+async def test_worker_uses_nothing_that_disappears_with_its_connection(rabbit: RecordingBroker, worker: Worker) -> None:
+    assert rabbit.prefetch_counts(TOPOLOGY.workers)
+    assert not any(frame.auto_delete for frame in rabbit.sent(Exchange.Declare))
+    assert not any(frame.auto_delete or frame.exclusive for frame in rabbit.sent(Queue.Declare))
+    assert TOPOLOGY.workers not in [frame.queue for frame in rabbit.sent(Queue.Bind)]
 
 
 async def test_client_does_not_join(rabbit: RecordingBroker, make_worker: Callable[..., Worker]) -> None:
@@ -102,7 +131,7 @@ async def test_client_does_not_join(rabbit: RecordingBroker, make_worker: Callab
     client = make_worker()
     await client.start()
     assert not client.notifier.health
-    assert not [frame for frame in rabbit.sent(Queue.Declare) if frame.exclusive]
+    assert TOPOLOGY.workers not in [frame.queue for frame in rabbit.sent(Queue.Declare)]
 
 
 async def test_store_takes_over_after_the_last_worker_has_stopped(make_runtime: Callable[..., aj.Runtime]) -> None:
@@ -155,23 +184,62 @@ async def test_only_one_of_two_simultaneous_stores_joins(connect: Connect) -> No
     assert [store for store, error in zip(stores, errors, strict=True) if error is None] in ([EU] * 3, [US] * 3)
 
 
-async def test_exchange_that_is_replaced_before_the_binding_is_not_joined(
-    connect: Connect, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_replaced", [True, False])
+async def test_queue_that_is_deleted_before_the_consumer_starts(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, namespace: str, is_replaced: bool
 ) -> None:
     slow, _ = await connect(EU)
     fast, fast_connection = await connect(US)
-    bind_queue = slow._bind_queue
+    consume = slow._consume
 
-    async def bind_late() -> None:
-        await fast.join()  # This deletes the exchange, as it would if the slow worker had died.
-        await bind_queue()
+    async def consume_late(channel: Any) -> None:
+        monkeypatch.undo()
+        if is_replaced:
+            await fast.join()  # This deletes the queue, as it would if the slow worker had died.
+        else:
+            await delete_unused_queue(fast_connection, Topology(namespace).workers)
+        await consume(channel)
 
-    with monkeypatch.context() as patch:
-        patch.setattr(slow, "_bind_queue", bind_late)
+    monkeypatch.setattr(slow, "_consume", consume_late)
+    if is_replaced:
         with pytest.raises(TopologyMismatch, match=REFUSAL):
             await slow.join()
-    await fast_connection.close()
-    await slow.join()  # Its stray binding has not kept the other store's exchange alive.
+        await fast_connection.close()
+    await slow.join()  # No stray consumer has kept the other store's queue in use.
+    with pytest.raises(TopologyMismatch, match=REFUSAL):
+        await (await connect(US))[0].join()
+
+
+async def test_joining_again_restores_a_deleted_queue(connect: Connect, namespace: str) -> None:
+    queue = Topology(namespace).workers
+    membership, connection = await connect(EU)
+    await membership.join()
+    async with connection.temporary_channel() as channel:
+        await channel.queue_delete(queue)
+    await membership.join()
+    await membership.join()
+    assert (await fetch_depths(connection, [queue]))[queue].consumers == 1
+
+
+async def test_doctor_reports_a_worker_that_is_locked_out(
+    make_runtime: Callable[..., aj.Runtime], rabbitmq_server: str
+) -> None:
+    async def list_errors() -> list[str]:
+        return [finding.message for finding in await client.diagnose() if finding.level == "error"]
+
+    async def is_reported() -> bool:
+        return any(REFUSAL in message for message in await list_errors())
+
+    async def is_cleared() -> bool:
+        return not await list_errors()
+
+    async with Proxy(rabbitmq_server) as proxy:
+        proxy.refuse()
+        async with make_runtime("us", proxy.url), make_runtime("us").client() as client:
+            async with make_runtime("eu"):
+                proxy.heal()
+                await becomes(is_reported)
+            await becomes(is_cleared)
 
 
 @pytest.mark.slow

@@ -57,7 +57,9 @@ REFUSED = ConnectionRefusedError("Connection refused")
 
 
 def declared_queues(rabbit: RecordingBroker) -> list[str]:
-    return [frame.queue for frame in rabbit.sent(Queue.Declare) if frame.durable and not frame.passive]
+    return [
+        frame.queue for frame in rabbit.sent(Queue.Declare) if frame.queue != TOPOLOGY.workers and not frame.passive
+    ]
 
 
 # Starting and stopping
@@ -271,7 +273,8 @@ async def test_worker_starts_without_the_broker_and_connects_later(
     await worker.start("work")
     worker.store.listener_error = "The store is down."
     assert set(worker.notifier.health) == {"broker publish", "broker consume", "notifications"}
-    assert worker.notifier.local_errors == {}
+    assert set(worker.notifier.local_errors) == set(worker.notifier.health)
+    assert "Unavailable for" not in str(worker.notifier.local_errors)  # Each change of the text is a write.
 
     worker.store.listener_error = None
     rabbit.connect_errors.clear()
@@ -359,6 +362,7 @@ async def test_unanswered_request_replaces_the_consuming_connection(worker: Work
 async def test_unresponsive_queue_stays_unhealthy_across_reconnects(
     make_worker: MakeWorker, rabbit: RecordingBroker
 ) -> None:
+    rabbit.refuse(Queue.Declare, TOPOLOGY.workers, ACCESS_REFUSED)  # Otherwise, that queue would time out too.
     rabbit.ignored.add(Basic.Consume)
     worker = make_worker()
     await worker.start("work")

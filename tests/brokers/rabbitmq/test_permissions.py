@@ -161,7 +161,7 @@ async def test_restricted_worker_keeps_out_another_store(
         await aj.Runtime(broker=broker_url(node, "actorjobs-worker"), **options).open()
 
 
-async def test_worker_without_access_to_the_workers_exchange_consumes(
+async def test_worker_without_access_to_the_workers_queue_consumes(
     node: Node, options: dict[str, Any], without_declaring: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     await grant(node, "actorjobs-worker", configure="^$", read=r"^aj\.v2:default:(q\..*|rejected)$")
@@ -322,7 +322,7 @@ async def test_denied_inspection_names_the_permission_to_grant(
             pass
     message = str(caught.value)
     assert "ACTORJOBS_BROKER_DECLARE" not in message
-    assert ("Grant write access" if "REFUSED" in message else "topology apply") in message
+    assert ("write access" if "REFUSED" in message else "topology apply") in message
 
 
 def test_verify_needs_no_configure_permission(node: Node) -> None:

@@ -46,7 +46,7 @@ def deliver(body: bytes, properties: Basic.Properties) -> DeliveredMessage:
 def test_queue_names_match_the_topology() -> None:
     topology = Topology("{namespace}")
     addresses = {name: channel["address"] for name, channel in DOCUMENT["channels"].items()}
-    assert addresses.pop("worker") == topology.worker_queue("{id}")  # It carries no messages.
+    assert addresses.pop("workers") == topology.workers  # It carries no messages.
     assert addresses == {"work": topology.work_queue("{queue}"), "rejected": topology.rejected}
     assert set(re.findall(r"`(aj\.v.*?)`", PAGE)) == {
         address.replace("{", "<").replace("}", ">") for address in addresses.values()
