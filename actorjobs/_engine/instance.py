@@ -19,9 +19,10 @@ import anyio
 
 from actorjobs._codec import truncate_error
 from actorjobs._engine.invoke import run_in_thread
-from actorjobs._engine.rollback import roll_back_all
+from actorjobs._engine.rollback import end_transactions
 from actorjobs._jobs.actor import Actor
-from actorjobs._jobs.handler.actor_connections import find_open_connections, register_actor
+from actorjobs._jobs.handler.actor_connections import exempt_global_connections, list_connections
+from actorjobs._jobs.handler.transactions import is_in_transaction
 from actorjobs._model.actors import RestartReason
 from actorjobs._support.annotations import is_async
 from actorjobs._support.framework_hooks import call_with_hooks
@@ -178,11 +179,11 @@ class LocalInstance:
     async def _start(self) -> None:
         if self._is_stopping:  # `stop` came before there was a hook to interrupt.
             raise asyncio.CancelledError
+        exempt_global_connections(self.actor)
         # A thread cannot be interrupted, so let a plain `on_start` return, and then call `on_stop`.
         self._is_interruptible = not _is_plain(self.actor.on_start)
         try:
             await self._call(self.actor.on_start)
-            register_actor(self.actor)
         finally:
             self._is_interruptible = False
 
@@ -205,13 +206,13 @@ class LocalInstance:
     async def _check(self) -> bool:
         self._is_interruptible = True
         try:
-            earlier = find_open_connections(self.actor)
+            idle = [db for db in list_connections(self.actor) if not is_in_transaction(db)]
             if not await self._call(self.actor.is_alive):
                 return False
             # A `SELECT 1` can begin a transaction, which would count as left open by the next run.
-            begun = [db for db in find_open_connections(self.actor) if db not in earlier]
-            if begun:
-                await roll_back_all(begun, self.thread)
+            # A rollback would expire a session's objects, and undo a `SET` after a reconnect.
+            if begun := list(filter(is_in_transaction, idle)):
+                await end_transactions(begun, "commit", self.thread)
             return True
         finally:
             self._is_interruptible = False

@@ -12,7 +12,8 @@ import asyncio
 import inspect
 import logging
 import sqlite3
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import Any, Literal
 
 from anyio import CapacityLimiter
 
@@ -43,43 +44,48 @@ def has_failed(result: CallResult) -> bool:
     return result.outcome not in (Outcome.SUCCEEDED, Outcome.SUSPENDED) or any(map(has_failed, result.members))
 
 
-async def roll_back_actor(actor: Actor, ctx: JobContext[Any], thread: SerialExecutor | None) -> bool:
+async def roll_back_actor(
+    actor: Actor, ctx: JobContext[Any], thread: SerialExecutor | None, busy_actors: Iterable[Actor] = ()
+) -> bool:
     """Roll back the actor's connections, and return whether the attempt left a transaction open."""
-    connections = find_open_connections(actor)
+    connections = find_open_connections(actor, busy_actors)
     if not connections:
         # The handler may have used SQLAlchemy through an object that the search does not reach.
         return has_open_transaction(ctx, ignore_joined=False)
     logger.warning("Run %s (%s) left a transaction open. Rolling it back and replacing the actor.", ctx.run_id, ctx.job)
-    await roll_back_all(connections, thread)
+    await end_transactions(connections, "rollback", thread)
     return True
 
 
-async def roll_back_all(connections: list[Any], thread: SerialExecutor | None) -> None:
-    """Roll back at least one connection, and log any errors."""
+async def end_transactions(
+    connections: list[Any], method: Literal["commit", "rollback"], thread: SerialExecutor | None
+) -> None:
+    """Commit or roll back at least one connection, and log any errors."""
     # A canceled psycopg call still waits for the server, so `asyncio.timeout` would not end the wait.
-    rollbacks = [start_task(_roll_back(connection, thread)) for connection in connections]
+    tasks = [start_task(_end_transaction(connection, method, thread)) for connection in connections]
     try:
-        await asyncio.wait(rollbacks, timeout=ROLLBACK_TIMEOUT)
+        await asyncio.wait(tasks, timeout=ROLLBACK_TIMEOUT)
     finally:
-        for rollback in rollbacks:
-            rollback.cancel()
+        for task in tasks:
+            task.cancel()
 
 
-async def _roll_back(connection: Any, thread: SerialExecutor | None) -> None:
+async def _end_transaction(connection: Any, method: str, thread: SerialExecutor | None) -> None:
+    end = getattr(connection, method, None)
     try:
-        if not hasattr(connection, "rollback"):  # asyncpg
-            await connection.execute("ROLLBACK")
-        elif inspect.iscoroutinefunction(connection.rollback):
-            await connection.rollback()
+        if end is None:  # asyncpg
+            await connection.execute(method)
+        elif inspect.iscoroutinefunction(end):
+            await end()
         else:
-            await _roll_back_in_thread(connection, thread)
+            await _call_in_thread(end, thread)
     except Exception as error:
         info = truncate_error(error)
-        logger.warning("Failed to roll back an actor's connection: %s: %s", info.name, info.message)
+        logger.warning("Failed to end a transaction on an actor's connection: %s: %s", info.name, info.message)
 
 
-async def _roll_back_in_thread(connection: Any, thread: SerialExecutor | None) -> None:
+async def _call_in_thread(end: Callable[[], object], thread: SerialExecutor | None) -> None:
     try:
-        await run_in_thread(connection.rollback, thread or CapacityLimiter(1), shield=False)
+        await run_in_thread(end, thread or CapacityLimiter(1), shield=False)
     except sqlite3.ProgrammingError:  # An async hook has opened the connection, which binds it to this thread.
-        connection.rollback()
+        end()

@@ -1,90 +1,58 @@
-"""Find the database connections of an actor that are in a transaction."""
+"""Find the database connections that belong to an actor."""
 
 from __future__ import annotations
 
-import gc
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable
 from itertools import islice
 from types import FunctionType, ModuleType
 from typing import Any, cast
-from weakref import WeakValueDictionary
 
 from actorjobs._jobs.actor import Actor
-from actorjobs._jobs.handler.transactions import count_changes, is_in_transaction
+from actorjobs._jobs.handler.transactions import is_connection_type, is_in_transaction
 
 MAX_ITEMS = 100
 """The number of items to search in each collection, which may be large."""
-_SHARING = "_actorjobs_sharing"
-"""The attribute of an actor that caches whether each connection is shared, by its ID."""
-
-_actors = WeakValueDictionary[int, Actor]()
+_GLOBALS = "_actorjobs_global_connections"
 
 
-def register_actor(actor: Actor) -> None:
-    """Record an actor that has started, and may share connections with the others."""
-    _actors[id(actor)] = actor
-    for reference in _actors.valuerefs():  # This is a copy, so other threads can add actors.
-        getattr(reference(), _SHARING, {}).clear()
+def exempt_global_connections(actor: Actor) -> None:
+    """Record the connections of an actor's module and of its imported modules, before the actor opens its own."""
+    level = _list_parts(sys.modules.get(type(actor).__module__))
+    found: list[object] = []
+    skipped: tuple[type, ...] = (list, tuple, FunctionType)  # A list of connections is a pool.
+    for _ in range(4):  # This reaches Starlette's `main.app.state.db`.
+        holders = {id(value): value for value in level if not issubclass(type(value), skipped)}
+        found += holders.values()
+        level = [part for holder in holders.values() for part in _list_parts(holder)]
+        skipped = (*skipped, ModuleType, type)  # Following these any further would search every library.
+    vars(actor)[_GLOBALS] = [value for value in found + level if is_connection_type(type(value))]
 
 
-def find_open_connections(actor: Actor) -> list[Any]:
-    """Return the connections in a transaction among the actor's attributes and their parts.
+def list_connections(actor: Actor, busy_actors: Iterable[Actor] = ()) -> list[Any]:
+    """Return the connections among the actor's attributes and their parts.
 
-    Those that the application context, another actor, or a module also has are excluded,
-    because the transaction may belong to a request or to another run.
+    Those that a module had before the actor started are excluded, and so are those that the
+    application context or one of `busy_actors` also has. A request or another run may be using them.
     """
-    found = {id(value): value for value in _search(actor, is_in_transaction)}
-    return [value for value in found.values() if not _is_shared(value, actor)]
+    found = {id(value): value for value in _search(actor, depth=2)}
+    if not found:
+        return []
+    shared = [value for owner in (actor.app, *busy_actors) for value in _search(owner, depth=2)]
+    shared_ids = set(map(id, shared + vars(actor).get(_GLOBALS, [])))
+    return [value for key, value in found.items() if key not in shared_ids]
 
 
-def count_committed_changes(actor: Actor) -> dict[int, int]:
-    """Return the number of changed rows of each SQLite connection outside a transaction, by its ID."""
-    connections = _search(actor, lambda value: count_changes(value) is not None)
-    return {id(db): count_changes(db) or 0 for db in connections if not is_in_transaction(db)}
+def find_open_connections(actor: Actor, busy_actors: Iterable[Actor] = ()) -> list[Any]:
+    """Return the connections of `list_connections` that are in a transaction."""
+    return list(filter(is_in_transaction, list_connections(actor, busy_actors)))
 
 
-def has_uncommitted_changes(actor: Actor, counts: dict[int, int]) -> bool:
-    """Return `True` if a connection has changed rows since it was counted, and is in a transaction."""
-    return any(id(db) in counts and count_changes(db) != counts[id(db)] for db in find_open_connections(actor))
-
-
-def _is_shared(connection: object, actor: Actor) -> bool:
-    # The search is too slow to repeat for every run, and `is_alive` may begin a transaction each time.
-    sharing: dict[int, bool] = vars(actor).setdefault(_SHARING, {})
-    is_shared = sharing.get(id(connection))
-    if is_shared is None:
-        owners = (actor.app, *(reference() for reference in _actors.valuerefs()))
-        others = [value for owner in owners if owner is not actor for value in _search(owner, is_in_transaction)]
-        is_shared = id(connection) in map(id, others) or id(connection) in map(id, _list_globals())
-        sharing[id(connection)] = is_shared
-    return is_shared
-
-
-def _list_globals() -> list[object]:
-    """Return the global variables outside the standard library, and their items and attributes."""
-    modules = [
-        module for name, module in sys.modules.copy().items() if name.split(".")[0] not in sys.stdlib_module_names
-    ]
-    variables = _list_references(modules)
-    skipped = (Actor, ModuleType, FunctionType)
-    holders = {id(value): value for value in variables if not issubclass(type(value), skipped)}
-    return variables + _list_references(holders.values())
-
-
-def _list_references(values: Iterable[object]) -> list[object]:
-    """Return the items and attributes of objects without running their code, which could load a lazy proxy."""
-    parts = [part for value in values for part in gc.get_referents(value)[:MAX_ITEMS]]
-    return parts + gc.get_referents(*(part for part in parts if type(part) is dict))
-
-
-def _search(value: object, is_wanted: Callable[[object], bool], depth: int = 2) -> Iterator[object]:
-    if is_wanted(value):
-        yield value
-    elif depth > 0:
-        for part in _list_parts(value):
-            if not issubclass(type(part), Actor):  # A reference to an actor does not share its connections.
-                yield from _search(part, is_wanted, depth - 1)
+def _search(value: object, *, depth: int) -> list[object]:
+    if is_connection_type(type(value)):
+        return [value]
+    parts = _list_parts(value) if depth else []
+    return [found for part in parts for found in _search(part, depth=depth - 1)]
 
 
 def _list_parts(value: Any) -> list[object]:

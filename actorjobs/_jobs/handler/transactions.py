@@ -18,7 +18,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, suppress
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -53,6 +53,12 @@ _DRIVERS: tuple[tuple[str, str, Callable[[Any], object]], ...] = (
     ("mysql.connector.abstracts", "MySQLConnectionAbstract", lambda db: db.in_transaction),
 )
 """The module and name of each driver's connection class, and how to read its state."""
+_SQLALCHEMY_TYPES = (
+    ("sqlalchemy", "Connection"),
+    ("sqlalchemy.orm", "Session"),
+    ("sqlalchemy.ext.asyncio", "AsyncConnection"),
+    ("sqlalchemy.ext.asyncio", "AsyncSession"),
+)
 
 _TaskReference: TypeAlias = ref[asyncio.Task[Any]]
 
@@ -102,6 +108,13 @@ def has_open_transaction(scope: object, *, ignore_joined: bool) -> bool:
         if any(task is None or task() is caller or _has_finished(task) for task in tasks):
             return True
     return False
+
+
+@lru_cache(maxsize=1024)
+def is_connection_type(kind: type) -> bool:
+    """Return `True` for the class of a session or connection that `is_in_transaction` can query."""
+    names = (*_SQLALCHEMY_TYPES, *_DRIVERS)
+    return any(issubclass(kind, getattr(sys.modules.get(module), name, ())) for module, name, *_ in names)
 
 
 def is_in_transaction(value: Any) -> bool:

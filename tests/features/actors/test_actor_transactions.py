@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sqlite3
-import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -20,10 +19,11 @@ from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
+from starlette.datastructures import State
 
 import actorjobs as aj
 from actorjobs._engine import rollback
-from actorjobs._jobs.handler.actor_connections import find_open_connections
+from actorjobs._jobs.handler.actor_connections import exempt_global_connections, find_open_connections
 from tests.features.actors import ledger_jobs as jobs
 from tests.features.actors.ledger_jobs import Clerk, Transfer, insert
 from tests.support.waiting import TIMEOUT_SECONDS, until
@@ -163,6 +163,15 @@ class TestChecks:
         await perform(sqlite_url, aj.Queue(1, actor=jobs.CheckedClerk), jobs.plain, *transfers)
         assert read(ledger) == [-5, 5, -1, 1]
 
+    async def test_check_keeps_what_it_has_set(self, sqlite_url: str, ledger: Path) -> None:
+        class Marker(Clerk):
+            def is_alive(self) -> bool:
+                self.db.execute(insert(7))
+                return True
+
+        await perform(sqlite_url, aj.Queue(1, actor=Marker), jobs.plain, *[Transfer(cents=5, ending="error")] * 2)
+        assert set(read(ledger)) == {7}
+
     async def test_check_spares_a_shared_connection(
         self, sqlite_url: str, ledger: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -180,6 +189,7 @@ class TestChecks:
 
         with closing(sqlite3.connect(ledger)) as db:
             monkeypatch.setattr(jobs, "db", db, raising=False)
+            Sharer.__module__ = jobs.__name__
             await perform(sqlite_url, aj.Queue(1, actor=Sharer), commit, 0)
         assert read(ledger) == [5]
 
@@ -396,50 +406,56 @@ class TestSearch:
 
     @pytest.fixture
     def module(self, monkeypatch: pytest.MonkeyPatch) -> Any:
+        """Return a module that the actor's module imports."""
         module = ModuleType("shop_database")
-        monkeypatch.setitem(sys.modules, module.__name__, module)
+        monkeypatch.setattr(jobs, "shop_database", module, raising=False)
         return module
 
-    @pytest.mark.slow_variants
     @pytest.mark.parametrize(
         "wrap",
         [
             lambda db: db,
             Repository,
-            lambda db: SimpleNamespace(db=db),
-            lambda db: {"main": db},
-            lambda db: type("Database", (), {"db": db}),
+            lambda db: {"main": Repository(db)},
+            lambda db: SimpleNamespace(state=State({"db": db})),
         ],
-        ids=["global", "slot", "attribute", "item", "class attribute"],
+        ids=["global", "slot", "item", "app.state"],
     )
     def test_connection_of_a_module_is_left_alone(self, db: Any, module: Any, wrap: Callable[[Any], Any]) -> None:
-        actor = aj.Actor()
-        vars(actor)["db"] = db
+        actor = Clerk()
         module.database = wrap(db)
+        exempt_global_connections(actor)
+        actor.db = db
         assert find_open_connections(actor) == []
 
-    def test_reference_to_the_actor_does_not_share_its_connection(self, db: Any, module: Any) -> None:
-        actor = aj.Actor()
-        vars(actor)["db"] = db
-        actor.app = Repository(actor)
-        module.actor = actor
-        module.actors = [actor]
-        module.holder = Repository(actor)
+    def test_connection_that_the_actor_opens_and_publishes_is_its_own(self, db: Any, module: Any) -> None:
+        actor = Clerk()
+        module.registry = {}
+        exempt_global_connections(actor)
+        actor.db = module.registry[0] = db
         assert find_open_connections(actor) == [db]
 
-    def test_lazy_proxy_in_a_module_is_not_loaded(self, db: Any, module: Any) -> None:
+    def test_connection_from_a_pool_is_its_own(self, db: Any, module: Any) -> None:
+        actor = Clerk()
+        module.pool = [db]
+        exempt_global_connections(actor)
+        actor.db = module.pool.pop()
+        assert find_open_connections(actor) == [db]
+
+    def test_lazy_proxy_in_a_module_is_not_loaded(self, module: Any) -> None:
         loads: list[str] = []
 
         class Proxy:
-            __slots__ = ("target",)
-
-            def __getattribute__(self, name: str) -> None:
+            def __getattr__(self, name: str) -> None:
                 loads.append(name)
 
-        actor = aj.Actor()
-        vars(actor)["db"] = db
+            @property
+            def __class__(self) -> Any:
+                loads.append("__class__")
+
         module.proxy = Proxy()
-        assert (find_open_connections(actor), loads) == ([db], [])
+        exempt_global_connections(Clerk())
+        assert loads == []
 
     def test_connection_in_autocommit_mode_has_nothing_to_roll_back(self, ledger: Path) -> None:
         actor = aj.Actor()
