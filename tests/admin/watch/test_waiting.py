@@ -140,6 +140,25 @@ async def test_result_outlasts_an_outage_until_its_timeout(
         assert await result == "text"
 
 
+async def test_store_that_does_not_respond_cannot_extend_a_timeout(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    responds = asyncio.Event()
+    resolve = RunStore.resolve
+
+    async def resolve_late(*arguments: Any) -> Any:
+        await responds.wait()
+        return await resolve(*arguments)
+
+    monkeypatch.setattr(RunStore, "resolve", resolve_late)
+    monkeypatch.setattr("actorjobs._admin.watch.waiting.LAST_READ_SECONDS", 0.01)
+    async with make_runtime(convert, publish).client():
+        run = await convert.dispatch("text")
+        with pytest.raises(aj.errors.ResultTimeout, match="has not responded"):
+            await run.result(timeout=0.01)
+        responds.set()
+
+
 async def test_only_the_first_read_of_a_batch_fails_in_an_outage(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
