@@ -256,7 +256,7 @@ class Retry:
 
         If `error` has a `retry_after` attribute (seconds, a `timedelta`, or the text of
         an HTTP `Retry-After` header), that value is the minimum delay, even above the
-        backoff's cap. Invalid values are ignored.
+        backoff's cap. An invalid value is ignored, as is a header over 31 days.
 
         Args:
             failures: The number of failures so far, including this one (at least 1).

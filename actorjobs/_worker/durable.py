@@ -23,7 +23,7 @@ from actorjobs._jobs.durable.journal import Journal
 from actorjobs._jobs.handler.context import Signal
 from actorjobs._model.claims import Fence
 from actorjobs._model.durable import Entry, Snapshot, StepState, Wait, WaitResult
-from actorjobs._model.lifecycle import AttemptResult, Pause
+from actorjobs._model.lifecycle import AttemptResult, Pause, PauseResult
 from actorjobs._model.poison import is_new_checkpoint
 from actorjobs._model.run import CancelReason, Run
 from actorjobs._model.streams import Segment
@@ -181,7 +181,7 @@ class StoredJournal:
     async def expect_crash(self, crash: Expiry) -> bool:
         return True  # `JournalServer` handles this request for a child process.
 
-    async def pause_limit(self, pause: Pause) -> str | None:
+    async def pause_limit(self, pause: Pause) -> PauseResult:
         return await self._track(pause_limit(self._services, self._attempt.claim, pause))
 
     async def wait(self, wait: Wait) -> WaitResult | None:

@@ -52,7 +52,7 @@ class TenantInfo:
         rule: The pause and the cap that an operator has set for this tenant.
         shared_rule: The pause and the cap that an operator has set for every tenant.
             They apply wherever `rule` sets no value.
-        reason: The reason given for `rule`, if any.
+        reason: The reason given for the pause, or else for the cap.
         handler_pauses: The limits that handlers have paused for this tenant.
     """
 
@@ -198,6 +198,7 @@ def _build_info(
     unset = LimitSetting(key="", rule=Rule())
     own = settings.get(limit_key("tenant", name), unset)
     shared = settings.get("tenant", unset)
+    reason = own.pause_reason or own.cap_reason
     return TenantInfo(
-        name=name, **asdict(counts), rule=own.rule, shared_rule=shared.rule, reason=own.reason, handler_pauses=pauses
+        name=name, **asdict(counts), rule=own.rule, shared_rule=shared.rule, reason=reason, handler_pauses=pauses
     )

@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import NamedTuple, Protocol
 
 from actorjobs._model.durable import Entry, Snapshot, Wait, WaitResult
-from actorjobs._model.lifecycle import AttemptResult, Pause
+from actorjobs._model.lifecycle import AttemptResult, Pause, PauseResult
 from actorjobs._model.run import CancelReason
 from actorjobs._model.transaction import Transaction
 from actorjobs._support.clock import Timer
@@ -58,9 +58,9 @@ class JournalBackend(Protocol):
         """Have the worker record `crash` if this child process dies during the try."""
         return True
 
-    async def pause_limit(self, pause: Pause) -> str | None:
-        """Pause one of the run's limits, or return an error message if it has no such limit."""
-        return None
+    async def pause_limit(self, pause: Pause) -> PauseResult:
+        """Pause one of the run's limits."""
+        return PauseResult()
 
     async def wait(self, wait: Wait) -> WaitResult | None:
         """Complete a wait if possible, and otherwise record it as pending."""

@@ -50,6 +50,8 @@ from actorjobs._store.sql.corruption import read_json_column, sanitize_row
 from actorjobs.errors import InvalidOption
 
 KEY_RETENTION = timedelta(seconds=MAX_PERIOD, days=1)
+_REASON_SEPARATOR = "\x1f"
+"""In the `reason` column of a paused key, the cap's reason follows the pause's reason and this character."""
 
 
 @dataclass(frozen=True)
@@ -83,12 +85,12 @@ class LimitStore(Repository):
     def _locks(self) -> KeyLocks:
         return KeyLocks(self._context)
 
-    async def pause(self, pauses: Sequence[tuple[str, float]]) -> Sequence[None]:
-        """Pause each key for its number of seconds, unless it already has a longer pause."""
+    async def pause(self, pauses: Sequence[tuple[str, float]]) -> Sequence[bool]:
+        """Pause each key for at least its number of seconds, and return whether each pause was stored."""
         while True:
             with suppress(KeysLocked):
-                await self._context.database.write(partial(save_pauses, locks=self._locks, pauses=pauses))
-                return [None] * len(pauses)
+                paused = await self._context.database.write(partial(save_pauses, locks=self._locks, pauses=pauses))
+                return [key in paused for key, _ in pauses]
 
     @writes
     def set(
@@ -106,16 +108,20 @@ class LimitStore(Repository):
         An empty rule removes the override. `resume` also closes the circuit breakers of
         the keys, and ends the pauses that handlers have asked for.
 
-        With `keep_reason` and no `reason`, the current reason stays, unless the change starts
-        or ends a pause. A pause and a cap share one reason, which would explain the wrong one.
+        A cap and a pause each have a reason. `reason` is the cap's, unless the change leaves
+        the key paused with the same cap. Without `keep_reason`, it always replaces the cap's.
         """
         current = _lock_setting(connection, self._context, key)
-        rule = change(current.rule)
-        if keep_reason and reason is None and current.rule != Rule() and rule.is_paused == current.rule.is_paused:
-            reason = current.reason
+        if current.rule == Rule():  # The reason of a corrupt override describes the corruption.
+            current = replace(current, cap_reason=None)
+        setting = replace(current, rule=change(current.rule))
+        if keep_reason and setting.rule == replace(current.rule, is_paused=True):
+            setting = replace(setting, pause_reason=reason or current.pause_reason)
+        elif reason is not None or not keep_reason:
+            setting = replace(setting, cap_reason=reason)
         if resume:
             _resume_keys(connection, self._context, key)
-        _save_setting(connection, self._context.namespace, key, rule, reason)
+        _save_setting(connection, self._context.namespace, setting)
 
     @reads
     def overrides(self, connection: Connection) -> dict[str, Rule]:
@@ -220,11 +226,15 @@ def _lock_setting(connection: Connection, context: StoreContext, key: str) -> Li
             return row_to_setting(row)
 
 
-def _save_setting(connection: Connection, namespace: str, key: str, rule: Rule, reason: str | None) -> None:
+def _save_setting(connection: Connection, namespace: str, setting: LimitSetting) -> None:
     """Update a locked override, or delete it if the rule is empty."""
-    values = {"rule": orjson.dumps(rule_to_json(rule)).decode(), "reason": sanitize_text(reason)}
+    rule = setting.rule
+    reason = sanitize_text(setting.reason)
+    if rule.is_paused and rule != Rule(is_paused=True) and setting.cap_reason:
+        reason = f"{reason or ''}{_REASON_SEPARATOR}{sanitize_text(setting.cap_reason)}"
+    values = {"rule": orjson.dumps(rule_to_json(rule)).decode(), "reason": reason}
     statement = delete(limit_settings) if rule == Rule() else update(limit_settings).values(values)
-    connection.execute(statement.filter_by(namespace=namespace, name=key))
+    connection.execute(statement.filter_by(namespace=namespace, name=setting.key))
 
 
 def _has_state(context: StoreContext, *keys: str) -> ColumnElement[bool]:
@@ -276,7 +286,11 @@ def row_to_setting(row: Values) -> LimitSetting:
     except InvalidOption as error:
         rule = Rule()
         corruption = corruption or [str(error)]
-    return LimitSetting(key=row["name"], rule=rule, reason="; ".join(corruption) or row["reason"])
+    reason = "; ".join(corruption) or row["reason"]
+    if not rule.is_paused:
+        return LimitSetting(key=row["name"], rule=rule, cap_reason=reason)
+    pause_reason, _, cap_reason = (reason or "").partition(_REASON_SEPARATOR)
+    return LimitSetting(key=row["name"], rule=rule, cap_reason=cap_reason or None, pause_reason=pause_reason or None)
 
 
 def compute_usage(

@@ -16,8 +16,10 @@ from actorjobs._store.schema.tables import limit_keys
 from actorjobs._store.sql.limits import PAUSE_MARKER
 
 
-def save_pauses(connection: Connection, locks: KeyLocks, pauses: Sequence[tuple[str, float]]) -> None:
-    """Pause each key for its number of seconds, skipping the keys that a frozen process has locked.
+def save_pauses(connection: Connection, locks: KeyLocks, pauses: Sequence[tuple[str, float]]) -> set[str]:
+    """Pause each key for its number of seconds, and return the paused keys.
+
+    The keys that a frozen process has locked are skipped.
 
     Raises:
         KeysLocked: Timed out waiting for a key's lock.
@@ -25,10 +27,12 @@ def save_pauses(connection: Connection, locks: KeyLocks, pauses: Sequence[tuple[
     keys = {key for key, _ in pauses}
     while isinstance(locked := locks.lock(connection, keys), MissingKeys):
         locks.add(connection, locked.keys)  # Retention deleted the rows during the attempts.
+    paused = {key for key in locked.limiters if not locks.is_contended(key)}
     for key, seconds in pauses:
-        if key in locked.limiters and not locks.is_contended(key):
+        if key in paused:
             locked.limiters[key].pause_for(seconds)
     locks.save(connection, locked)
+    return paused
 
 
 def find_paused_keys(connection: Connection, context: StoreContext) -> set[str]:

@@ -119,3 +119,19 @@ async def test_key_of_another_field_is_not_a_tenants(make_runtime: MakeRuntime) 
             assert await list_pauses(without_jobs) == {}
         await bill.options(tenant="acme").dispatch("acme")
         assert await list_pauses(runtime) == {}
+
+
+@pytest.mark.parametrize("pause_reason", [None, "Unpaid"])
+async def test_pause_and_resume_keep_the_reason_of_a_cap(pause_reason: str | None, every_url: str) -> None:
+    async with aj.Runtime(store=every_url).client() as runtime:
+        limits = runtime.limits
+        await limits.set("tenant=acme", concurrency=2, reason="Free plan")
+        assert (await limits.pause("tenant=acme", reason=pause_reason)).reason == pause_reason
+        [tenant] = (await get_admin(runtime).tenants.list_page(limit=10)).tenants
+        assert tenant.reason == (pause_reason or "Free plan")
+        assert (await limits.resume("tenant=acme")).reason == "Free plan"
+
+        await limits.pause("tenant=acme", reason=pause_reason)
+        assert (await limits.set("tenant=acme", concurrency=9, reason="Paid plan")).reason == pause_reason
+        assert (await limits.resume("tenant=acme")).reason == "Paid plan"
+        assert (await limits.pause("tenant=acme")).reason is None

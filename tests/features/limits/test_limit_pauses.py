@@ -14,13 +14,16 @@ from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs._cli.manage.limits import print_limits
+from actorjobs._store.limits.keys import KeyLocks
+from actorjobs._store.limits.overrides import LimitStore
+from actorjobs.errors import StoreUnavailable
 from actorjobs.testing.harness import JobHarness
 from tests.support.waiting import becomes
 
 CRM = aj.Concurrency(100, key="crm")
 PER_TENANT = aj.Concurrency(100, by="tenant", key="vendor")
 HOUR = 3600
-TEN_YEARS = 10 * 365 * 86400
+DAY = 24 * HOUR
 
 
 def reject(key: str) -> None:
@@ -111,7 +114,7 @@ async def list_paused(runtime: aj.Runtime) -> list[str]:
 async def test_pause_holds_back_only_the_tenant_that_was_rejected(job: Any, sqlite_url: str) -> None:
     async with JobHarness(job, healthy, store=sqlite_url) as harness:
         with aj.tenant("acme"):
-            await dispatch(job, "vendor")
+            rejected = await dispatch(job, "vendor")
         await harness.drain()
         assert await list_paused(harness.runtime) == ["vendor=acme"]
 
@@ -123,10 +126,152 @@ async def test_pause_holds_back_only_the_tenant_that_was_rejected(job: Any, sqli
         assert [(await handle.run()).state for handle in (held, other)] == ["queued", "succeeded"]
         assert "has paused vendor=acme until" in str(await harness.runtime.runs.explain(held.id))
 
+        await rejected.cancel()  # It would pause the limit again.
         await harness.runtime.limits.resume("vendor=acme")
         await harness.drain()
         assert (await held.run()).state == "succeeded"
         assert await list_paused(harness.runtime) == []
+
+
+@pytest.mark.slow_variants
+@every_handler
+async def test_resume_starts_only_its_own_tenants_rejected_run(job: Any, sqlite_url: str) -> None:
+    async with JobHarness(job, store=sqlite_url) as harness:
+        handles: list[Any] = []
+        for tenant in ("acme", "globex"):
+            with aj.tenant(tenant):
+                handles.append(await dispatch(job, "vendor"))
+        await harness.advance(minutes=1)
+        assert [(await handle.run()).attempt for handle in handles] == [1, 1]
+        has_attempts = job not in (on_last_attempt, on_last_try)
+        explanation = await harness.runtime.runs.explain(handles[0].id)
+        assert ("has paused vendor=acme until" in str(explanation)) == has_attempts
+
+        await harness.runtime.limits.resume("vendor=acme")
+        await harness.drain()
+        assert [(await handle.run()).attempt for handle in handles] == [1 + has_attempts, 1]
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("is_resumed", [True, False])
+@pytest.mark.parametrize("is_step", [False, True])
+@pytest.mark.parametrize("kind", [aj.Snooze, aj.RetryLater])
+async def test_pause_holds_the_rejected_run_in_its_order(
+    kind: type[aj.Snooze | aj.RetryLater], is_step: bool, is_resumed: bool, every_url: str
+) -> None:
+    calls: list[int] = []
+
+    async def send(number: int) -> None:
+        calls.append(number)
+        if len(calls) == 1:
+            raise kind(HOUR, pause="crm")
+
+    async def send_in_step(ctx: aj.DurableContext, number: int) -> None:
+        await ctx.step("send", send, number)
+
+    handler: Any = send_in_step if is_step else send
+    job = aj.job("pauses:ordered", limits=[CRM, aj.Ordered(by=lambda _: "all", key="order")])(handler)
+    async with JobHarness(job, store=every_url) as harness:
+        first = await job.options(expires_in=60).dispatch(0)
+        await job.dispatch(1)
+        await harness.advance(HOUR - 5)
+        assert calls == [0]
+        if is_resumed:
+            await harness.runtime.limits.resume("crm")
+        await harness.advance(0 if is_resumed else 10)
+        assert calls == [0, 0, 1]
+        run = await first.run()
+        assert (run.state, run.attempt, run.failures) == ("succeeded", 2, int(kind is aj.RetryLater and not is_step))
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("is_step", [False, True])
+@pytest.mark.parametrize("cause", ["beyond the maximum", "failed write", "skipped key", "no value"])
+async def test_run_keeps_a_delay_that_no_pause_covers(
+    cause: str, is_step: bool, sqlite_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delay = 40 * DAY if cause == "beyond the maximum" else HOUR
+    calls: list[None] = []
+
+    async def send() -> None:
+        calls.append(None)
+        if len(calls) == 1:
+            raise aj.Snooze(delay, pause="vendor")
+
+    async def send_in_step(ctx: aj.DurableContext) -> None:
+        await ctx.step("send", send)
+
+    async def fail(*_: object) -> None:
+        raise StoreUnavailable("The store is down.")
+
+    if cause == "failed write":
+        monkeypatch.setattr(LimitStore, "pause", fail)
+    elif cause == "skipped key":
+        monkeypatch.setattr(KeyLocks, "is_contended", lambda *_: bool(calls))
+    handler: Any = send_in_step if is_step else send
+    job = aj.job("pauses:uncovered", limits=PER_TENANT)(handler)
+    async with JobHarness(job, store=sqlite_url) as harness:
+        with aj.tenant(None if cause == "no value" else "acme"):
+            handle = await job.dispatch()
+        await harness.drain()
+        await harness.runtime.limits.resume("vendor")
+        await harness.drain()
+        assert len(calls) == 1
+        assert ((await handle.run()).available_at - harness.clock.now()).total_seconds() == pytest.approx(delay, abs=1)
+
+
+async def test_timeout_keeps_a_backoff_that_is_longer_than_the_pause(sqlite_url: str) -> None:
+    @aj.job("pauses:timeout", limits=CRM, timeout=5, retry=aj.Retry(backoff=aj.Fixed(HOUR)))
+    async def call() -> None:
+        try:
+            await harness.clock.sleep(60)
+        finally:
+            raise aj.RetryLater(30, pause="crm")
+
+    async with JobHarness(call, store=sqlite_url) as harness:
+        handle = await call.dispatch()
+        await harness.advance(10)
+        assert await list_paused(harness.runtime) == ["crm"]
+        await harness.advance(minutes=30)
+        assert (await handle.run()).attempt == 1
+
+
+async def test_step_waits_while_another_branch_keeps_the_attempt_running(sqlite_url: str) -> None:
+    calls: list[None] = []
+
+    async def send() -> None:
+        calls.append(None)
+        if len(calls) == 1:
+            raise aj.Snooze(60, pause="crm")
+
+    @aj.job("pauses:busy", limits=CRM)
+    async def call(ctx: aj.DurableContext) -> None:
+        await ctx.gather(ctx.step("long", harness.clock.sleep, 100), ctx.step("send", send))
+
+    async with JobHarness(call, store=sqlite_url) as harness:
+        handle = await call.dispatch()
+        await harness.advance(59)
+        assert len(calls) == 1
+        await harness.advance(60)
+        run = await handle.run()
+        assert (run.state, run.attempt, len(calls)) == ("succeeded", 1, 2)
+
+
+@pytest.mark.parametrize("cause", ["cancel", "deadline"])
+async def test_pause_holds_a_shielded_step_of_a_run_that_must_stop(cause: str, sqlite_url: str) -> None:
+    @aj.job("pauses:shielded", limits=CRM, deadline=60 if cause == "deadline" else None)
+    async def call(ctx: aj.DurableContext) -> None:
+        await ctx.options(shield=True).step("call", reject, "crm")
+
+    async with JobHarness(call, store=sqlite_url) as harness:
+        handle = await call.dispatch()
+        await harness.drain()
+        if cause == "cancel":
+            await handle.cancel()
+        await harness.advance(minutes=30)
+        assert (await handle.run()).attempt == 1
+        await harness.advance(hours=1)
+        assert (await handle.run()).attempt == 2
 
 
 @pytest.mark.slow_variants
@@ -243,10 +388,9 @@ async def test_resume_from_a_client_releases_a_backlog_with_rabbitmq(
         await becomes(is_quiet)
         assert len(calls) == 100
         await client.limits.resume("crm")
-        for number, handle in enumerate(handles):
-            if number != calls[99]:
-                await handle.result(timeout=60)
-        assert sorted(calls) == list(range(150))
+        for handle in handles:
+            await handle.result(timeout=60)
+        assert sorted(calls) == sorted([*range(150), calls[99]])
 
 
 @pytest.mark.parametrize("kind", [aj.Snooze, aj.RetryLater])
@@ -259,8 +403,9 @@ async def test_resume_from_a_client_releases_a_backlog_with_rabbitmq(
         ("Monday, 12-Jan-70 13:56:40 GMT", 600),
         ("Mon Jan 12 13:56:40 1970", 600),
         (formatdate(0, usegmt=True), 0),
-        ("9" * 400, TEN_YEARS),
-        ("Fri, 31 Dec 9999 23:59:59 GMT", TEN_YEARS),
+        (str(31 * DAY), 31 * DAY),
+        (formatdate(1_000_000 + 31 * DAY, usegmt=True), 31 * DAY),
+        *((absurd, 10) for absurd in (str(31 * DAY + 1), "1799500000", "9" * 400, "Fri, 31 Dec 9999 23:59:59 GMT")),
         *((malformed, 10) for malformed in (None, "", "soon", "-5", "nan", "Mon, 99 Jan 2030 00:00:00 GMT")),
     ],
     ids=lambda value: str(value)[:30],
@@ -272,10 +417,20 @@ def test_delay_can_be_a_retry_after_header(
     assert kind(header).delay == seconds
 
 
+@pytest.mark.parametrize(
+    ("retry_after", "seconds"),
+    [("600", 600), ("1799500000", 5), ("Fri, 31 Dec 9999 23:59:59 GMT", 5), (40 * DAY, 40 * DAY)],
+)
+def test_only_the_text_of_an_errors_retry_after_is_limited_to_a_month(retry_after: str | int, seconds: int) -> None:
+    error: Any = OSError()
+    error.retry_after = retry_after
+    assert aj.Retry(backoff=aj.Fixed(5)).delay(1, error, lambda: 0.0) == seconds
+
+
 async def test_absurd_pause_ends_after_a_month(sqlite_url: str) -> None:
     @aj.job("pauses:absurd", limits=CRM)
     async def call() -> None:
-        raise aj.Snooze("9" * 400, pause="crm")
+        raise aj.Snooze(timedelta(days=3650), pause="crm")
 
     async with JobHarness(call, store=sqlite_url) as harness:
         await call.dispatch()

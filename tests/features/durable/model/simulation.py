@@ -27,7 +27,7 @@ from actorjobs._jobs.durable.journal import CANCELED, DONE, FAILED, PENDING, Jou
 from actorjobs._jobs.handler.context import ContextInternals, Signal
 from actorjobs._model import durable as model
 from actorjobs._model.durable import Entry, Snapshot, StepKind, WaitResult
-from actorjobs._model.lifecycle import AttemptResult, Pause
+from actorjobs._model.lifecycle import AttemptResult, Pause, PauseResult
 from actorjobs._model.run import CancelReason
 from actorjobs._runtime.inline.perform import LocalBackend
 from actorjobs._support.clock import Timer
@@ -466,7 +466,7 @@ class _Attempt:
     async def expect_crash(self, crash: Expiry) -> bool:
         raise AssertionError("Programs do not run in a child process.")
 
-    async def pause_limit(self, pause: Pause) -> str | None:
+    async def pause_limit(self, pause: Pause) -> PauseResult:
         raise AssertionError("Programs have no limits.")
 
     async def wait(self, wait: model.Wait) -> WaitResult | None:
