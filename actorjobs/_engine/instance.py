@@ -21,8 +21,7 @@ from actorjobs._codec import truncate_error
 from actorjobs._engine.invoke import run_in_thread
 from actorjobs._engine.rollback import end_transactions
 from actorjobs._jobs.actor import Actor
-from actorjobs._jobs.handler.actor_connections import exempt_global_connections, list_connections
-from actorjobs._jobs.handler.transactions import is_in_transaction
+from actorjobs._jobs.handler.actor_connections import exempt_global_connections, find_open_connections
 from actorjobs._model.actors import RestartReason
 from actorjobs._support.annotations import is_async
 from actorjobs._support.framework_hooks import call_with_hooks
@@ -206,12 +205,12 @@ class LocalInstance:
     async def _check(self) -> bool:
         self._is_interruptible = True
         try:
-            idle = [db for db in list_connections(self.actor) if not is_in_transaction(db)]
+            earlier = find_open_connections(self.actor)
             if not await self._call(self.actor.is_alive):
                 return False
             # A `SELECT 1` can begin a transaction, which would count as left open by the next run.
             # A rollback would expire a session's objects, and undo a `SET` after a reconnect.
-            if begun := list(filter(is_in_transaction, idle)):
+            if begun := [db for db in find_open_connections(self.actor) if db not in earlier]:
                 await end_transactions(begun, "commit", self.thread)
             return True
         finally:

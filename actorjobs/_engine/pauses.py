@@ -21,7 +21,6 @@ from dataclasses import replace
 
 from actorjobs._codec import truncate_error
 from actorjobs._engine.services import Services
-from actorjobs._jobs.options.limits import MAX_PERIOD
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import AttemptResult, Pause, PauseResult
 from actorjobs._model.retry import UnknownLimit
@@ -42,11 +41,11 @@ async def pause_limit(services: Services, claim: Claim, pause: Pause) -> PauseRe
     if key is None or not pause.seconds:
         return PauseResult()
 
-    is_stored = False
+    held_seconds = 0.0
     pending = services.pauses
     pending.keys.append(key)
     try:
-        is_stored = await services.look_up(services.store.limits.pause, (key, pause.seconds))
+        held_seconds = await services.look_up(services.store.limits.pause, (key, pause.seconds))
         for release in list(pending.releasers):
             await release()
     except ActorJobsError as error:  # The run is still delayed, and the next rejected call asks again.
@@ -54,7 +53,7 @@ async def pause_limit(services: Services, claim: Claim, pause: Pause) -> PauseRe
     finally:
         pending.keys.remove(key)
     # A settlement clears the run's keys, and this process would restore only those that it declares.
-    return PauseResult(min(pause.seconds, MAX_PERIOD)) if is_stored and is_declared else PauseResult()
+    return PauseResult(held_seconds if is_declared else 0.0)
 
 
 async def apply_pauses(services: Services, claim: Claim, results: Sequence[AttemptResult]) -> list[AttemptResult]:

@@ -19,7 +19,7 @@ _GLOBALS = "_actorjobs_global_connections"
 def exempt_global_connections(actor: Actor) -> None:
     """Record the connections of an actor's module and of its imported modules, before the actor opens its own."""
     level = _list_parts(sys.modules.get(type(actor).__module__))
-    found: list[object] = []
+    found: list[Any] = []
     skipped: tuple[type, ...] = (list, tuple, FunctionType)  # A list of connections is a pool.
     for _ in range(4):  # This reaches Starlette's `main.app.state.db`.
         holders = {id(value): value for value in level if not issubclass(type(value), skipped)}
@@ -48,14 +48,14 @@ def find_open_connections(actor: Actor, busy_actors: Iterable[Actor] = ()) -> li
     return list(filter(is_in_transaction, list_connections(actor, busy_actors)))
 
 
-def _search(value: object, *, depth: int) -> list[object]:
+def _search(value: Any, *, depth: int) -> list[object]:
     if is_connection_type(type(value)):
         return [value]
     parts = _list_parts(value) if depth else []
     return [found for part in parts for found in _search(part, depth=depth - 1)]
 
 
-def _list_parts(value: Any) -> list[object]:
+def _list_parts(value: Any) -> list[Any]:
     """Return the items of a collection, or the attributes of any other object."""
     kind = cast("type[object]", type(value))  # `isinstance` would make a lazy proxy load its target.
     if issubclass(kind, dict):

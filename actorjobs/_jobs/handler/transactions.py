@@ -113,8 +113,8 @@ def has_open_transaction(scope: object, *, ignore_joined: bool) -> bool:
 @lru_cache(maxsize=1024)
 def is_connection_type(kind: type) -> bool:
     """Return `True` for the class of a session or connection that `is_in_transaction` can query."""
-    names = (*_SQLALCHEMY_TYPES, *_DRIVERS)
-    return any(issubclass(kind, getattr(sys.modules.get(module), name, ())) for module, name, *_ in names)
+    names = [*_SQLALCHEMY_TYPES, *((module, name) for module, name, _ in _DRIVERS)]
+    return any(issubclass(kind, getattr(sys.modules.get(module), name, ())) for module, name in names)
 
 
 def is_in_transaction(value: Any) -> bool:

@@ -85,12 +85,12 @@ class LimitStore(Repository):
     def _locks(self) -> KeyLocks:
         return KeyLocks(self._context)
 
-    async def pause(self, pauses: Sequence[tuple[str, float]]) -> Sequence[bool]:
-        """Pause each key for at least its number of seconds, and return whether each pause was stored."""
+    async def pause(self, pauses: Sequence[tuple[str, float]]) -> Sequence[float]:
+        """Pause each key, unless it has a longer pause, and return the seconds that were granted."""
         while True:
             with suppress(KeysLocked):
                 paused = await self._context.database.write(partial(save_pauses, locks=self._locks, pauses=pauses))
-                return [key in paused for key, _ in pauses]
+                return [min(seconds, MAX_PERIOD) if key in paused else 0.0 for key, seconds in pauses]
 
     @writes
     def set(
@@ -109,13 +109,14 @@ class LimitStore(Repository):
         the keys, and ends the pauses that handlers have asked for.
 
         A cap and a pause each have a reason. `reason` is the cap's, unless the change leaves
-        the key paused with the same cap. Without `keep_reason`, it always replaces the cap's.
+        the key paused with the same cap. With `keep_reason`, `None` keeps the current reason.
         """
         current = _lock_setting(connection, self._context, key)
         if current.rule == Rule():  # The reason of a corrupt override describes the corruption.
             current = replace(current, cap_reason=None)
         setting = replace(current, rule=change(current.rule))
-        if keep_reason and setting.rule == replace(current.rule, is_paused=True):
+        is_pausing = keep_reason or not current.rule.is_paused
+        if is_pausing and setting.rule == replace(current.rule, is_paused=True):
             setting = replace(setting, pause_reason=reason or current.pause_reason)
         elif reason is not None or not keep_reason:
             setting = replace(setting, cap_reason=reason)
