@@ -484,7 +484,7 @@ class Batches:
         cancellations = self._runs._cancellations
         notes: list[str] = []
         with suppress_entries(), self._guard.including_parts(info.tenant):
-            for run_id in await self._store.dependencies.list_dependents(batch_id):
+            for run_id in await self._store.graph.list_dependents(batch_id):
                 await cancellations.cancel_dependent(run_id, batch_id, dependent_reason)
             for child_id in await self._store.batches.list_unfinished_children(batch_id):
                 if previewed is None or child_id in previewed:
@@ -494,7 +494,7 @@ class Batches:
                 if previewed is not None:
                     matching = await self._runs._bulk.list_ids("cancel", plan)
                     run_ids = [run_id for run_id in matching if run_id in previewed]
-                result = await cancellations.cancel_planned(replace(plan, run_ids=run_ids), reason, batch_id=source_id)
+                result = await cancellations.apply_to_plan(replace(plan, run_ids=run_ids), reason, batch_id=source_id)
                 notes += result.notes
         if previewed is not None and is_outermost:
             newer_ids = [item for item in (await self._preview_cancel(batch_id)).ids if item not in previewed]
@@ -551,7 +551,7 @@ class Batches:
             for nested_id in retry.resumed_ids[1:]:
                 await self._guard.require("retry", "batch", tenant=(await self.get(nested_id)).tenant)
             for resumed_id in retry.resumed_ids:
-                await holds.enter_async_context(self._runs._hold_batch(resumed_id))
+                await holds.enter_async_context(self._runs._bulk.hold_batch(resumed_id))
                 await self._store.dependencies.resume(resumed_id)
             failed_ids = await self._store.batches.list_failed_runs(retry.resumed_ids[::-1], retry.source_ids)
             run_ids = [run_id for run_id in failed_ids if previewed is None or run_id in previewed]
@@ -562,7 +562,7 @@ class Batches:
                 command=f"runs retry --batch {batch_id}",
             )
             with suppress_entries():
-                result = await self._runs._retry_planned(plan, reason, batch_ids=retry.source_ids)
+                result = await self._runs._retries.apply_to_plan(plan, reason, batch_ids=retry.source_ids)
             left = await self._store.batches.list_left_canceled(retry.resumed_ids, retry.source_ids)
             roots = await self._store.batches.find_root_causes(left.keys())
         newer = describe_newer_runs(len(failed_ids) - len(run_ids))

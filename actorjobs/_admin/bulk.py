@@ -8,25 +8,27 @@ concurrently are skipped.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, NamedTuple, TypeAlias
 
-from actorjobs._admin.audit import AuditWriter, describe_criteria, suppress_entries
+from actorjobs._admin.audit import describe_criteria, suppress_entries
+from actorjobs._admin.context import AdminContext
 from actorjobs._admin.filters import (
     MIN_RATE,
     Criteria,
+    authorize_batch,
     authorize_listing,
     build_filter,
     exclude_recovered,
     has_criteria,
 )
-from actorjobs._engine.services import Services
 from actorjobs._jobs.policy import Action
 from actorjobs._model.lifecycle import CANCELABLE, REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.refusals import OUT_OF_ORDER, Refusal, find_refusal
-from actorjobs._model.run import Run, RunFilter, RunState, only_name
+from actorjobs._model.run import Run, RunFilter, RunState, only_name, parse_batch_id
 from actorjobs._store.search.filters import Selection
 from actorjobs._store.search.terms import StrictSearch, parse_search_terms
 from actorjobs._support.sequences import batched
@@ -56,6 +58,8 @@ They share the event loop with the operation. See `benchmarks/scale/bulk.py`.
 """
 MAX_PAUSE_SECONDS = 1.0
 """The cap on both pauses. A slow group has mostly waited, and let other work proceed."""
+MAX_HOLD_SECONDS = 3600.0
+"""The time after which `hold_batch` expires, in case its process has died."""
 
 ItemResult: TypeAlias = Exception | bool
 """The result for one run: `True` if changed, `False` if skipped, or the error."""
@@ -361,12 +365,35 @@ class _Tally:
 class Bulk:
     """An executor that applies a function to the matching runs, group by group."""
 
-    def __init__(self, services: Services, audit: AuditWriter, merge_deferred: Callable[[], Awaitable[None]]) -> None:
-        self._merge_deferred = merge_deferred
-        self._audit = audit
-        self._store = services.store
-        self._guard = services.guard
-        self._clock = services.clock
+    def __init__(self, context: AdminContext) -> None:
+        self._resolver = context.resolver
+        self._audit = context.audit
+        self._store = context.services.store
+        self._guard = context.services.guard
+        self._clock = context.services.clock
+        self._held_batches: set[str] = set()
+
+    @asynccontextmanager
+    async def hold_batch(self, batch: str | None) -> AsyncGenerator[None]:
+        """Keep a batch from finishing or dispatching callbacks during the block.
+
+        Retrying the runs of a batch can take many transactions, and the batch must not
+        react to the intermediate states. If the process dies, the hold expires after
+        one hour.
+        """
+        batch_id = None if batch is None else parse_batch_id(batch)
+        if batch_id is None or batch_id in self._held_batches:
+            yield
+            return
+        await authorize_batch(self._guard, self._store, batch_id)
+        self._held_batches.add(batch_id)
+        try:
+            await self._store.batches.hold(batch_id, MAX_HOLD_SECONDS)
+            yield
+        finally:
+            self._held_batches.discard(batch_id)
+            await self._store.batches.hold(batch_id, 0)
+            self._resolver.schedule_check(batch_ids=[batch_id])
 
     async def run(
         self, action: Action, plan: Plan, apply: BulkAction, *, reason: str | None = None, override: str = ""
@@ -385,7 +412,7 @@ class Bulk:
         tally = _Tally(action, apply, reason)
         if plan.dry_run:
             return await self._run(plan, tally)
-        await self._merge_deferred()  # Otherwise, the filter would match payloads that have been replaced.
+        await self._resolver.merge()  # Otherwise, the filter would match payloads that have been replaced.
         target = (plan.target or describe_criteria(where)) + override
         tenant = only_name(where.tenant)
         interruption: str | None = "stopped early"

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import takewhile
 from typing import NamedTuple
 
-from actorjobs._admin.retries import select_allowed
+from actorjobs._admin.command import select_allowed
 from actorjobs._engine.services import Services
 from actorjobs._jobs.handler.context import running_context
 from actorjobs._model.lifecycle import REOPENABLE
@@ -41,7 +41,7 @@ class Chains:
         """Return the effect of a run's cancellation on its chain, without changing anything."""
         if run.replayed_as is not None or run.state is RunState.SUCCEEDED:
             return Reach()
-        links = await self._store.dependencies.find_other_links(run.id)
+        links = await self._store.graph.find_other_links(run.id)
         handler = running_context()
         own_id = None if handler is None else handler.run_id
         # A link may end its chain and still finish.
@@ -75,7 +75,7 @@ class Chains:
         """Raise `RunStateConflict`, with the command that helps, if a run to retry is waiting for a failure."""
         if not run.is_blocked:
             return
-        if cause_id := (await self._store.dependencies.find_failed([run.id])).get(run.id):
+        if cause_id := (await self._store.graph.find_failed([run.id])).get(run.id):
             is_run = await self._store.runs.get_existing([cause_id], omit_large=True)
             noun, group = ("run", "runs") if is_run else ("batch", "batches")
             raise RunStateConflict(
@@ -91,7 +91,7 @@ class Chains:
         """
         if run.state not in REOPENABLE or run.replayed_as is not None or run.available_at < BLOCKED_UNTIL:
             return ()
-        link_ids = await self._store.dependencies.find_canceled_links(run.id)
+        link_ids = await self._store.graph.find_canceled_links(run.id)
         if len(await select_allowed(self._services, "retry", link_ids)) < len(link_ids):
             raise PolicyDenied(f"Run {run.id} was canceled with an earlier link of its chain, which you may not retry.")
         links = {link.id: link for link in await self._store.runs.get_existing(link_ids, omit_large=True)}
@@ -112,7 +112,7 @@ class Chains:
     async def _check_dependencies(self, run: Run, link_ids: Sequence[str]) -> None:
         """Refuse to restore links if only some of them could then be performed."""
         restored_ids = set(link_ids)
-        for dependent_id, dependency_id, outcome in await self._store.dependencies.find_lost([*link_ids, run.id]):
+        for dependent_id, dependency_id, outcome in await self._store.graph.find_lost([*link_ids, run.id]):
             # If the earliest link cannot start, none is performed.
             if dependency_id not in restored_ids and dependent_id != link_ids[0]:
                 advice = "Dispatch a new chain." if "deleted" in outcome else "Retry that dependency first."

@@ -69,7 +69,7 @@ class CommandNotes:
         if not self._link_ids:
             return []
         try:
-            causes = await self._store.dependencies.find_remaining_causes(self._link_ids)
+            causes = await self._store.graph.find_remaining_causes(self._link_ids)
         except StoreUnavailable:  # The command has already taken effect.
             return []
         commands = [f"`runs retry {run_id}`" for run_id in sorted(causes.run_ids)]

@@ -40,12 +40,12 @@ async def change(
         report_result(action, result, dry_run=selection.dry_run, as_json=as_json)
         return
     run_id = await runtime.runs.find(selection.run_id)
-    changed = await ACTIONS[action].apply_to_one(runtime.runs, run_id, **options)
+    changed = await ACTIONS[action].get_command(runtime.runs).apply_to_one(run_id, **options)
     if changed is None:
         print_result({"deleted": run_id}, f"Deleted run {run_id}.", as_json)
         return
     if isinstance(changed, Replay):
-        changed = RunChange(await changed.handle.run(), notes=changed.notes)
+        changed = RunChange(await runtime.runs.get(changed.run_id), notes=changed.notes)
     run, children, notes, summary = changed
     may_compensate = _allows_compensation(action, options) and bool(await runtime.runs.steps(run.id))
     [run] = (await get_admin(runtime).reports.redactors()).redact_runs([run])

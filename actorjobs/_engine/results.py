@@ -256,7 +256,7 @@ class Results(Subscriber):
         due_ids = [run_id for run_id in run_ids if self._search_at.get(run_id, started_at) <= started_at]
         if not due_ids:
             return ()
-        blocked = await self._store.dependencies.find_failed(due_ids)
+        blocked = await self._store.graph.find_failed(due_ids)
         now = time.monotonic()
         for run_id in self._waiting.keys() & due_ids:
             self._search_at[run_id] = now + SEARCH_PAUSE_FACTOR * (now - started_at)

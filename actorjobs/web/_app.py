@@ -24,9 +24,9 @@ from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import Message, Receive, Scope, Send
 
+from actorjobs._admin.command import including_only
 from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._admin.operators.redaction import RedactorRegistry
-from actorjobs._admin.retries import including_only
 from actorjobs._jobs.own_work import marking_own_work
 from actorjobs._jobs.tenant import marking_anonymous
 from actorjobs._model.principal import Via, acting_as

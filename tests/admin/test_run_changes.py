@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
-from actorjobs._admin.retries import including_only
+from actorjobs._admin.command import including_only
 from actorjobs._model.run import Observation, Outcome, RunState
 from tests.store.conformance.features.dependencies import after, unblock
 from tests.store.conformance.support import JOB, cancel_run, claim_new_run, create_run_in, envelope, insert_runs, later

@@ -44,10 +44,10 @@ def is_stopped(link: Run) -> bool:
 
 async def _find_earlier_link(store: Store, run: Run, may_follow: MayFollow) -> Run | None:
     """Return the dead letter that blocks a run, or else the earliest run that it alone waits for."""
-    failed_id = (await store.dependencies.find_failed([run.id])).get(run.id) if run.is_blocked else None
+    failed_id = (await store.graph.find_failed([run.id])).get(run.id) if run.is_blocked else None
     link = None if failed_id is None else await _fetch(store, failed_id)
     if link is None:  # Nothing has failed, or a batch has.
-        link = await _fetch(store, await store.dependencies.find_current(run.id))
+        link = await _fetch(store, await store.graph.find_current(run.id))
     return link if link is not None and await may_follow(run, link) else None
 
 

@@ -71,7 +71,8 @@ class BulkCommand:
 
     async def apply(self, **changes: Any) -> BulkResult:
         """Apply the action to the runs that match now. `changes` replaces fields of the plan."""
-        return await ACTIONS[self.action].apply_to_plan(self.runs, replace(self.plan, **changes), **self.options)
+        command = ACTIONS[self.action].get_command(self.runs)
+        return await command.apply_to_plan(replace(self.plan, **changes), **self.options)
 
     async def preview(self, *, max_runs: int | None = None) -> Preview:
         """Count and list the runs that match now.

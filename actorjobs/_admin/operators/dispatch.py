@@ -80,7 +80,7 @@ class AuditedDispatcher:
     async def replay_edited(self, run: Run, read_payload: Callable[[], Any], **options: Any) -> Replay:
         """Replay a run with an edited payload and the options of `Runs.replay`."""
         try:
-            return await self._runs._replay_with_notes(run.id, payload=read_payload(), is_edit=True, **options)  # pyright: ignore[reportPrivateUsage]
+            return await self._runs._replays.apply_to_one(run.id, payload=read_payload(), is_edit=True, **options)  # pyright: ignore[reportPrivateUsage]
         except PayloadInvalid:
             # An invalid payload is audited too, because the error can depend on the run's secrets.
             await self._audit.record_start("replay invalid", f"run {run.id} of {run.job}", tenant=run.tenant)

@@ -8,9 +8,10 @@ from typing import Any
 
 from actorjobs._admin.audit import AuditWriter
 from actorjobs._admin.bulk import BulkResult, OnProgress
+from actorjobs._admin.deletions import describe_lost_batches
 from actorjobs._admin.operators.bulk_commands import BulkCommand
 from actorjobs._admin.operators.tenant_list import CountRuns, TenantPage, list_tenants
-from actorjobs._admin.runs import Runs, describe_lost_batches
+from actorjobs._admin.runs import Runs
 from actorjobs._admin.schedules import Schedules
 from actorjobs._engine.services import Services
 from actorjobs._model.lifecycle import TERMINAL, WAITING

@@ -28,6 +28,7 @@ from sqlalchemy import (
 )
 
 from actorjobs._model.callback_key import CALLBACK_KEY_PREFIX
+from actorjobs._model.merging import COMMIT
 from actorjobs._model.run import BLOCKED_UNTIL, BatchState, RunState, parse_batch_id
 from actorjobs._store.schema.bulk import fetch_among, fetch_ids
 from actorjobs._store.schema.columns import among, force_index, is_found
@@ -51,6 +52,8 @@ BATCH_SIZE = 500
 
 IS_BLOCKED = (as_indexed(WAITING_SQL), runs.c.available_at >= BLOCKED_UNTIL)
 """The SQL conditions for a run that is blocked by dependencies."""
+IS_DECLARED = dependencies.c.depends_on_id != COMMIT
+"""The SQL condition for the dependencies that a dispatch declared, which excludes `COMMIT`."""
 
 upstream_runs = runs.alias("upstream_runs")
 _WITH_RUNS = dependencies.outerjoin(upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id)

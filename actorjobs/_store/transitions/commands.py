@@ -24,21 +24,25 @@ ResolveQueue: TypeAlias = Callable[[str, str], str]
 class Commands(Repository):
     """The base class for the repositories that change runs on request.
 
-    Methods that take a single run ID raise `RunNotFound` if the run does not exist in
-    the namespace.
+    Each has one operation, which takes a list of IDs. Its `single` parameter means that the
+    caller has named the first run, and so gets an error where a filter would skip the run.
     """
 
     def __init__(self, context: StoreContext) -> None:
         super().__init__(context)
         self.transactions = context.requests
 
-    def _get(self, connection: Connection, run_id: str) -> Run:
-        return self._context.load_run(connection, self._context.fetch_run_row(connection, run_id))
-
     def _lock_rows(self, connection: Connection, row_type: type[R], run_ids: Sequence[str]) -> Sequence[R]:
         """Lock the existing runs in ID order, which prevents deadlocks."""
         in_namespace = runs.c.namespace == self._context.namespace
         return list(self._context.fetch_by_id(connection, row_type, run_ids, in_namespace, lock=True).values())
+
+    def _get_named(self, rows: Sequence[R], run_ids: Sequence[str]) -> R:
+        """Return the row of the first ID, or raise `RunNotFound`."""
+        for row in rows:
+            if row.id == run_ids[0]:
+                return row
+        raise self._context.not_found(run_ids[0])
 
     def _reread(self, connection: Connection, changed: Sequence[RunId]) -> dict[str, Run]:
         """Fetch the changed runs, by ID."""

@@ -28,64 +28,64 @@ class DeleteStore(Commands):
     """The repository behind `store.deletions`."""
 
     @writes
-    def delete(self, connection: Connection, run_id: str, *, force: bool = False) -> None:
-        """Delete a run. With `force`, its batch may succeed without it.
-
-        A corrupt run can be deleted while running, because its attempt may never end.
-
-        Raises:
-            RunStateConflict: The run is running, or another run still needs it. Without
-                `force`, also if it is an unsuccessful member of a batch that can still succeed.
-        """
-        row = self._context.fetch_run_row(connection, run_id, lock=True)
-        if not _may_be_deleted(row):
-            raise RunStateConflict(f"Run {run_id} is running. Cancel it before deleting it.")
-        if _find_needed(connection, [row]):
-            raise RunStateConflict(
-                f"Run {run_id} cannot be deleted, because its parent, a dependent run, or a batch's callback may still "
-                "read its outcome, or its replay needs its idempotency key. Let that run or batch succeed, or delete "
-                "that run first. To stop a waiting run, cancel it. A run that has compensated keeps its "
-                "idempotency key until its retention ends. To dismiss a dead letter, cancel it."
-            )
-        if not force and (batch_ids := find_protecting_batches(connection, row)):
-            cancellations = " and ".join(f"`batches cancel {batch_id}`" for batch_id in batch_ids)
-            raise RunStateConflict(
-                f"Run {run_id} has not succeeded, so deleting it would keep its batch from ever succeeding. "
-                f"To continue the batch without the run, pass force=True, or use `runs delete {run_id} --force`. "
-                f"To give up on the batch, use {cancellations}, and then delete the run."
-            )
-        self._delete(connection, [row], may_succeed=force)
-
-    @writes
-    def delete_many(self, connection: Connection, run_ids: Sequence[str], *, erase: bool = False) -> Sequence[bool]:
+    def delete_many(
+        self,
+        connection: Connection,
+        run_ids: Sequence[str],
+        *,
+        single: bool = False,
+        force: bool = False,
+        erase: bool = False,
+    ) -> Sequence[bool]:
         """Delete runs in one transaction.
 
-        With `erase`, runs are deleted even if other runs need them, and a batch may succeed
-        without its deleted runs.
+        With `force`, their batches may succeed without them. `erase` implies that, and also deletes
+        the runs that others need. A corrupt run can be deleted while running, because its attempt may never end.
 
         Returns:
             Whether each run was deleted. Missing, running and needed runs are skipped.
         """
-        rows = list(filter(_may_be_deleted, self._lock_rows(connection, RunRow, run_ids)))
+        context = self._context
+        locked = self._lock_rows(connection, RunRow, run_ids)
+        if single:
+            _check_named(connection, self._get_named(locked, run_ids), force=force)
+        may_succeed = force or erase
+        rows = list(filter(_may_be_deleted, locked))
         deleted: set[str] = set()
         # Deleting a run frees the runs that it needed.
         while rows:
-            needed = set[str]() if erase else _find_needed(connection, rows)
+            needed = set[str]() if erase or single else _find_needed(connection, rows)
             free = [row for row in rows if row.id not in needed]
             if not free:
                 break
-            self._delete(connection, free, may_succeed=erase)
-            deleted.update(row.id for row in free)
+            free_ids = [row.id for row in free]
+            preserve_obsolescence(context, connection, free_ids)
+            count_deleted(connection, [row for row in free if row.has_succeeded or not may_succeed])
+            seal_abandoned_batches(context, connection, free_ids, may_succeed=may_succeed)
+            delete_runs(connection, free_ids)
+            deleted.update(free_ids)
             rows = [row for row in rows if row.id in needed]
         return [run_id in deleted for run_id in run_ids]
 
-    def _delete(self, connection: Connection, rows: Sequence[LinkedRun], *, may_succeed: bool) -> None:
-        """Delete locked runs. With `may_succeed`, their batches continue without them."""
-        run_ids = [row.id for row in rows]
-        preserve_obsolescence(self._context, connection, run_ids)
-        count_deleted(connection, [row for row in rows if row.has_succeeded or not may_succeed])
-        seal_abandoned_batches(self._context, connection, run_ids, may_succeed=may_succeed)
-        delete_runs(connection, run_ids)
+
+def _check_named(connection: Connection, row: RunRow, *, force: bool) -> None:
+    """Raise `RunStateConflict` if a run is running or needed, or its batch could no longer succeed."""
+    if not _may_be_deleted(row):
+        raise RunStateConflict(f"Run {row.id} is running. Cancel it before deleting it.")
+    if _find_needed(connection, [row]):
+        raise RunStateConflict(
+            f"Run {row.id} cannot be deleted, because its parent, a dependent run, or a batch's callback may still "
+            "read its outcome, or its replay needs its idempotency key. Let that run or batch succeed, or delete "
+            "that run first. To stop a waiting run, cancel it. A run that has compensated keeps its "
+            "idempotency key until its retention ends. To dismiss a dead letter, cancel it."
+        )
+    if not force and (batch_ids := find_protecting_batches(connection, row)):
+        cancellations = " and ".join(f"`batches cancel {batch_id}`" for batch_id in batch_ids)
+        raise RunStateConflict(
+            f"Run {row.id} has not succeeded, so deleting it would keep its batch from ever succeeding. "
+            f"To continue the batch without the run, pass force=True, or use `runs delete {row.id} --force`. "
+            f"To give up on the batch, use {cancellations}, and then delete the run."
+        )
 
 
 def _find_needed(connection: Connection, rows: Sequence[LinkedRun]) -> set[str]:

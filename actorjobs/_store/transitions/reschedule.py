@@ -5,23 +5,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 
-from sqlalchemy import Connection, delete, select
+from sqlalchemy import Connection, select
 
 from actorjobs._model.lifecycle import advance
 from actorjobs._model.refusals import NEEDS_JOB
 from actorjobs._model.run import BLOCKED_UNTIL, Run, RunState, Transition
 from actorjobs._store import states
 from actorjobs._store.context import StoreContext, build_events, record_events, writes
-from actorjobs._store.dependencies.graph import find_journaled
+from actorjobs._store.dependencies.graph import IS_DECLARED, find_journaled
 from actorjobs._store.limits.positions import describe_position_loss, pin, would_lose_position
 from actorjobs._store.recovery.retries import Refusals
 from actorjobs._store.recovery.rewind import end_timers
-from actorjobs._store.schema.bulk import update_all, update_runs
+from actorjobs._store.schema.bulk import delete_among, update_all, update_runs
 from actorjobs._store.schema.columns import Values
 from actorjobs._store.schema.tables import dependencies
 from actorjobs._store.sql.run_types import RunRow
 from actorjobs._store.transitions.commands import Commands
-from actorjobs._store.uniqueness.deferral import IS_DECLARED
 from actorjobs._store.uniqueness.keys import has_released_key
 from actorjobs._store.uniqueness.reacquisition import reacquire_unique_keys
 from actorjobs.errors import DuplicateRun, RunStateConflict
@@ -31,37 +30,6 @@ class RescheduleStore(Commands):
     """The repository behind `store.reschedules`."""
 
     @writes
-    def reschedule(
-        self,
-        connection: Connection,
-        run_id: str,
-        run_at: datetime,
-        by: str | None,
-        *,
-        reason: str | None = None,
-        force: bool = False,
-    ) -> Run:
-        """Change when a run is due. With `force`, a blocked run loses its dependencies.
-
-        Raises:
-            RunStateConflict: The run is not waiting, has dependencies, or would lose its position.
-            DuplicateRun: The run was blocked, and another run holds its unique key.
-        """
-        row = self._context.fetch_run_row(connection, run_id, lock=True)
-        advance(RunState(row.state), Transition.RESCHEDULE)
-        declared = select(dependencies.c.depends_on_id).where(dependencies.c.dependent_id == row.id, IS_DECLARED)
-        if row.is_blocked and not force and connection.execute(declared.limit(1)).first() is not None:
-            raise RunStateConflict(
-                f"Run {run_id} is waiting for other runs, so rescheduling it would start it without them. "
-                f"Use `runs explain {run_id}` to list them. To drop its dependencies, pass force=True, or --force."
-            )
-        rejected = self._move(connection, [row], run_at, by, reason, wake=row.state == RunState.SCHEDULED)
-        if rejected:
-            raise rejected[row.id]
-        connection.execute(delete(dependencies).where(dependencies.c.dependent_id == row.id))
-        return self._get(connection, run_id)
-
-    @writes
     def reschedule_many(
         self,
         connection: Connection,
@@ -69,31 +37,25 @@ class RescheduleStore(Commands):
         run_at: datetime | None,
         by: str | None,
         reason: str | None = None,
+        *,
+        single: bool = False,
+        force: bool = False,
     ) -> Sequence[Run | DuplicateRun | RunStateConflict | None]:
         """Reschedule runs in one transaction. If `run_at` is `None`, they are due now.
+
+        With `single`, a sleeping durable run is woken, and with `force`, a blocked run loses its dependencies.
 
         Returns:
             For each run, the updated run, the error that prevents it, or `None` if it is
             blocked or no longer waiting.
         """
-        locked = self._lock_rows(connection, RunRow, run_ids)
-        rows = [row for row in locked if row.is_waiting and not row.is_blocked]
-        rejected = self._move(connection, rows, run_at, by, reason)
-        updated = self._reread(connection, [row for row in rows if row.id not in rejected])
-        return [rejected.get(run_id) or updated.get(run_id) for run_id in run_ids]
-
-    def _move(
-        self,
-        connection: Connection,
-        rows: Sequence[RunRow],
-        run_at: datetime | None,
-        by: str | None,
-        reason: str | None,
-        *,
-        wake: bool = False,
-    ) -> Refusals:
-        """Reschedule waiting runs, and return the refusals by run ID."""
+        if not run_ids:
+            return []
         context = self._context
+        locked = self._lock_rows(connection, RunRow, run_ids)
+        if single:
+            _check_named(connection, self._get_named(locked, run_ids), force=force)
+        rows = [row for row in locked if row.is_waiting and (single or not row.is_blocked)]
         now = context.now(connection)
         due = now if run_at is None else max(run_at.astimezone(UTC), now)
         rejected: Refusals = {}
@@ -103,8 +65,24 @@ class RescheduleStore(Commands):
                 rejected[row.id] = NEEDS_JOB.attach(error)
         accepted = [row for row in rows if row.id not in rejected]
         rejected |= _reschedule_locked(context, connection, accepted, due, now, by, reason)
-        end_timers(connection, [row.id for row in rows if row.id not in rejected], due, wake=wake)
-        return rejected
+        if single and rejected:
+            raise rejected[run_ids[0]]
+        moved = [row for row in rows if row.id not in rejected]
+        end_timers(connection, [row.id for row in moved], due, wake=single and rows[0].state == RunState.SCHEDULED)
+        delete_among(connection, dependencies.c.dependent_id, [row.id for row in moved if row.is_blocked])
+        updated = self._reread(connection, moved)
+        return [rejected.get(run_id) or updated.get(run_id) for run_id in run_ids]
+
+
+def _check_named(connection: Connection, row: RunRow, *, force: bool) -> None:
+    """Raise `RunStateConflict` if a run is not waiting, or would start without its dependencies."""
+    advance(RunState(row.state), Transition.RESCHEDULE)
+    declared = select(dependencies.c.depends_on_id).where(dependencies.c.dependent_id == row.id, IS_DECLARED)
+    if row.is_blocked and not force and connection.execute(declared.limit(1)).first() is not None:
+        raise RunStateConflict(
+            f"Run {row.id} is waiting for other runs, so rescheduling it would start it without them. "
+            f"Use `runs explain {row.id}` to list them. To drop its dependencies, pass force=True, or --force."
+        )
 
 
 def _reschedule_locked(

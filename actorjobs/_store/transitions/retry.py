@@ -41,40 +41,6 @@ class RetryStore(Commands):
     """The repository behind `store.retries`."""
 
     @writes
-    def reopen(
-        self,
-        connection: Connection,
-        run_id: str,
-        reason: str | None,
-        by: str | None,
-        from_step: str | None = None,
-        *,
-        scope: RetryScope | None = None,
-        resolve_queue: ResolveQueue | None = None,
-    ) -> Run:
-        """Give a run all of its attempts again, optionally restarting it from a step.
-
-        Raises:
-            RunStateConflict: The run is not dead-lettered, canceled or expired, is obsolete,
-                or its journal or schedule forbids the retry.
-            DuplicateRun: The run has a successor, or another run holds its unique key.
-        """
-        context = self._context
-        scope = scope or RetryScope()
-        row = context.fetch_run_row(connection, run_id, lock=True)
-        advance(RunState(row.state), Transition.REOPEN)
-        refusals = check_reopening(context, connection, [row], [row.id], scope, from_step)
-        errors = refusals or _reopen_locked(context, connection, [row], context.now(connection), reason, by)
-        if errors:
-            raise errors[row.id]
-        self._update_queues(connection, [row], resolve_queue)
-        keep_cancellations(connection, [row])
-        removed = rewind(context, connection, run_id, from_step, force=scope.force)
-        if from_step is not None:
-            rewind_stream(context, connection, row, removed)
-        return self._get(connection, run_id)
-
-    @writes
     def reopen_many(
         self,
         connection: Connection,
@@ -83,13 +49,16 @@ class RetryStore(Commands):
         by: str | None,
         *,
         children: Sequence[str] = (),
+        single: bool = False,
+        from_step: str | None = None,
         scope: RetryScope | None = None,
         resolve_queue: ResolveQueue | None = None,
     ) -> Sequence[Run | DuplicateRun | RunStateConflict | None]:
         """Reopen runs in one transaction, and those of `children` whose parents are reopened.
 
         If another run holds a run's unique key, the run's batch waits for that
-        duplicate instead.
+        duplicate instead. With `single`, any refusal is raised, and nothing changes.
+        `from_step` restarts the first run from that step.
 
         Returns:
             For each run, the updated run, the error that prevents it, or `None` if it is
@@ -100,18 +69,27 @@ class RetryStore(Commands):
         """
         context = self._context
         scope = scope or RetryScope()
-        rows = [row for row in self._lock_rows(connection, RunRow, [*run_ids, *children]) if scope.may_reopen(row)]
+        locked = self._lock_rows(connection, RunRow, [*run_ids, *children])
+        if single:
+            advance(RunState(self._get_named(locked, run_ids).state), Transition.REOPEN)
+        rows = [row for row in locked if scope.may_reopen(row)]
         selected = set(run_ids)
-        errors = check_reopening(context, connection, rows, selected, scope)
+        errors = check_reopening(context, connection, rows, selected, scope, from_step)
         rows = [row for row in rows if row.id not in errors]
         reopened, rejected = self._reopen_from_the_top(connection, rows, selected, reason, by)
         if conflicts := {run_id: error for run_id, error in rejected.items() if run_id not in selected}:
             raise DuplicateChild(conflicts)
         errors |= rejected
+        if single and (refused := [run_id for run_id in run_ids if run_id in errors]):
+            raise errors[refused[0]]
         transfer_relations(context, connection, _find_duplicated_members(rows, rejected))
         self._update_queues(connection, reopened, resolve_queue)
         keep_cancellations(connection, reopened)
-        reopen_journals(connection, [row.id for row in reopened])
+        if from_step is None:
+            reopen_journals(connection, [row.id for row in reopened])
+        else:
+            removed = rewind(context, connection, run_ids[0], from_step, force=scope.force)
+            rewind_stream(context, connection, self._get_named(locked, run_ids), removed)
         updated = self._reread(connection, reopened)
         return [*(errors.get(run_id) or updated.get(run_id) for run_id in run_ids), *map(updated.get, children)]
 

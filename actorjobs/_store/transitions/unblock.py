@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 import orjson
-from sqlalchemy import Connection, Table, bindparam, func, or_, select, text, update
+from sqlalchemy import Connection, Table, bindparam, or_, select, text, update
 
 from actorjobs._codec import MAX_SIZE
 from actorjobs._codec.encryption import is_encrypted
@@ -28,7 +28,7 @@ from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lifecycle import is_result_rejected
 from actorjobs._model.run import BatchState, RunState, is_run_id
 from actorjobs._store import states
-from actorjobs._store.context import Repository, StoreContext, build_events, reads, record_events, sanitize_text, writes
+from actorjobs._store.context import Repository, StoreContext, build_events, record_events, sanitize_text, writes
 from actorjobs._store.dependencies.batches import (
     BatchAction,
     find_next_actions,
@@ -37,32 +37,19 @@ from actorjobs._store.dependencies.batches import (
     perform_actions,
     resume_batches,
 )
-from actorjobs._store.dependencies.blockages import Blockage, find_blockages
 from actorjobs._store.dependencies.duplicate_waits import WAITS_FOR_DUPLICATE, find_waiting_runs
 from actorjobs._store.dependencies.graph import (
     BATCH_SIZE,
     IS_BLOCKED,
-    WITH_UPSTREAM,
-    RootCauses,
     find_affected,
-    find_current_link,
-    find_failed_dependencies,
     upstream_runs,
 )
-from actorjobs._store.dependencies.links import (
-    OtherLinks,
-    find_canceled_links,
-    find_continuing_links,
-    find_other_links,
-    find_remaining_causes,
-    has_previous_link,
-)
-from actorjobs._store.dependencies.successors import follow_successors, redirect_dependents, substitute
+from actorjobs._store.dependencies.successors import redirect_dependents, substitute
+from actorjobs._store.dependencies.unmet import BLOCKED_IDS, CANCELS_DEPENDENTS, SUCCESSOR_ID, fetch_unmet
 from actorjobs._store.durable.inbox import adopt_messages, move_messages
 from actorjobs._store.durable.wakeups import signal_waits
 from actorjobs._store.records import RunSummary, UnblockResult
 from actorjobs._store.recovery.reopening import restore_dependents
-from actorjobs._store.reports import Dependency
 from actorjobs._store.schema.bulk import delete_among, lock_rows, update_all, update_runs
 from actorjobs._store.schema.columns import Values, among, read_id, unindexed
 from actorjobs._store.schema.tables import (
@@ -80,7 +67,6 @@ from actorjobs._store.sql.new_rows import NewRun, add_timestamps
 from actorjobs._store.sql.run_rows import row_to_summary
 from actorjobs._store.sql.run_types import KeyedRun, RunId, RunRow, SummaryRow
 from actorjobs._store.uniqueness.deferral import (
-    IS_DECLARED,
     catch_up,
     find_overtaking,
     list_deferred,
@@ -157,12 +143,6 @@ UNION ALL
 SELECT 'duplicate', awaited_id FROM (
   SELECT awaited_id FROM actorjobs_waits WHERE state = '{WAITING_FOR_DUPLICATE}' LIMIT {SMALL_TABLE_ROWS}) found
 """)
-_BLOCKED = (
-    select(dependencies.c.dependent_id)
-    .join(runs, runs.c.id == dependencies.c.dependent_id)
-    .where(*IS_BLOCKED)
-    .distinct()
-)
 _LOCK_BLOCKED = (
     _BlockedRun.select(
         runs,
@@ -173,32 +153,13 @@ _LOCK_BLOCKED = (
     .where(among(runs.c.id), unindexed(runs.c.namespace == bindparam("namespace"), *IS_BLOCKED))
     .with_for_update(skip_locked=True)
 )
-_successors = runs.alias("successors")
-_SUCCESSOR_ID = (
-    select(_successors.c.id)
-    .where(_successors.c.id == upstream_runs.c.replayed_as, upstream_runs.c.state != RunState.SUCCEEDED.value)
-    .correlate(upstream_runs)
-    .scalar_subquery()
-)
-"""The ID of the run that has superseded a dependency, or NULL if there is none or it was deleted.
-
-A successor inherits the dependents, except those that a transaction has yet to commit.
-"""
-_SUCCESSORS = select(upstream_runs.c.id, _SUCCESSOR_ID.label("successor_id")).where(
-    among(upstream_runs.c.id), _SUCCESSOR_ID.is_not(None)
+_SUCCESSORS = select(upstream_runs.c.id, SUCCESSOR_ID.label("successor_id")).where(
+    among(upstream_runs.c.id), SUCCESSOR_ID.is_not(None)
 )
 _RUN_DEPENDENCIES = select(dependencies.c.dependent_id, dependencies.c.depends_on_id).join(
     runs, runs.c.id == dependencies.c.depends_on_id
 )
 _other = dependencies.alias("other_waits")
-
-_CANCELS_DEPENDENTS = {RunState.CANCELED.value: "was canceled", RunState.EXPIRED.value: "expired"}
-"""The states that cause dependents to be canceled, with the wording for the reason.
-
-The dead-lettered state is not included, because a dead-lettered run may still be
-retried, which lets its dependents continue.
-"""
-
 
 _HAS_PENDING_DEPENDENCY = (
     select(_other.c.dependent_id)
@@ -207,7 +168,7 @@ _HAS_PENDING_DEPENDENCY = (
     .where(_other.c.dependent_id == dependencies.c.dependent_id)
     .where(
         or_(
-            upstream_runs.c.state.not_in([RunState.SUCCEEDED.value, *_CANCELS_DEPENDENTS]) & _SUCCESSOR_ID.is_(None),
+            upstream_runs.c.state.not_in([RunState.SUCCEEDED.value, *CANCELS_DEPENDENTS]) & SUCCESSOR_ID.is_(None),
             (batches.c.state != BatchState.SUCCEEDED.value) & batches.c.has_lost_run.is_(None),
         )
     )
@@ -215,7 +176,7 @@ _HAS_PENDING_DEPENDENCY = (
     .exists()
 )
 _RESOLVED = (
-    _BLOCKED.add_columns(*_DISPATCH_ORDER)
+    BLOCKED_IDS.add_columns(*_DISPATCH_ORDER)
     .where(runs.c.namespace == bindparam("namespace"), ~_HAS_PENDING_DEPENDENCY, ~WAITS_FOR_DUPLICATE)
     .order_by(*_DISPATCH_ORDER)
     .limit(BATCH_SIZE)
@@ -348,70 +309,6 @@ class DependencyStore(Repository):
         resume_batches(connection, canceled)
         restore_dependents(connection, causes, self._context.now(connection))
 
-    @reads
-    def list_for_runs(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Dependency]:
-        """Return the dependencies of these runs."""
-        return _fetch_dependencies(connection, _DEPENDENCIES.where(dependencies.c.dependent_id.in_(run_ids)))
-
-    @reads
-    def list_dependents(self, connection: Connection, depends_on_id: str) -> Sequence[str]:
-        """Return the IDs of the runs that are blocked by a run or batch."""
-        return connection.execute(_BLOCKED.where(dependencies.c.depends_on_id == depends_on_id)).scalars().all()
-
-    @reads
-    def find_failed(self, connection: Connection, run_ids: Sequence[str]) -> Mapping[str, str]:
-        """Map each run that is blocked by a failure to the failed run or batch."""
-        return find_failed_dependencies(connection, run_ids)
-
-    @reads
-    def find_current(self, connection: Connection, run_id: str) -> str:
-        """Return the ID of the run that is doing this run's work, or the work before it.
-
-        A failed run leads to its successor, and a blocked run to its chain's current link.
-        """
-        holder = follow_successors(self._context, connection, [run_id]).get(run_id)
-        return find_current_link(connection, run_id if holder is None else holder.id)
-
-    @reads
-    def has_previous_link(self, connection: Connection, run_id: str) -> bool:
-        """Return `True` if a run waits for a link of its chain, or did when it finished."""
-        return has_previous_link(connection, run_id)
-
-    @reads
-    def find_other_links(self, connection: Connection, run_id: str) -> OtherLinks:
-        """Return the links that a cancellation of this run reaches or spares."""
-        return find_other_links(connection, run_id)
-
-    @reads
-    def find_continuing_links(self, connection: Connection, run_ids: Sequence[str]) -> Mapping[str, str]:
-        """Return the previous link of each of these runs, if it can still be performed."""
-        return find_continuing_links(connection, run_ids)
-
-    @reads
-    def find_canceled_links(self, connection: Connection, run_id: str) -> Sequence[str]:
-        """Return the links that a recovery of this run restores, earliest first."""
-        return find_canceled_links(connection, run_id)
-
-    @reads
-    def find_remaining_causes(self, connection: Connection, run_ids: Sequence[str]) -> RootCauses:
-        """Return the runs and batches to retry, because the chains of these recovered runs are still canceled."""
-        return find_remaining_causes(connection, run_ids)
-
-    @reads
-    def find_lost(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[tuple[str, str, str]]:
-        """Return each dependency that cancels one of these runs, as the run's ID, its own ID, and its outcome."""
-        rows = _UnmetDependency.read_all(connection.execute(_UNMET, {"ids": list(run_ids)}).mappings())
-        return [
-            (unmet.dependent_id, unmet.depends_on_id, unmet.final_outcome)
-            for unmet in rows
-            if unmet.final_outcome is not None and unmet.successor_id is None
-        ]
-
-    @reads
-    def list_blockages(self, connection: Connection, max_causes: int, max_runs: int) -> Sequence[Blockage]:
-        """Count the runs that dead letters block, by error group."""
-        return find_blockages(connection, self._context.namespace, max_causes, max_runs)
-
 
 def _filter_referenced(ended: Collection[str], first_ids: Sequence[Any]) -> Collection[str]:
     """Return the IDs in `ended` that a table may refer to, given the IDs in its first rows."""
@@ -501,62 +398,6 @@ def _lock(connection: Connection, table: Table, ids: Collection[str]) -> set[str
     return set(connection.execute(query).scalars())
 
 
-_DEPENDENCIES = (
-    select(
-        dependencies.c.dependent_id.label("run_id"),
-        dependencies.c.depends_on_id,
-        batches.c.id.is_not(None).label("is_batch"),
-        func.coalesce(batches.c.name, upstream_runs.c.job).label("name"),
-        func.coalesce(batches.c.state, upstream_runs.c.state).label("state"),
-    )
-    .select_from(WITH_UPSTREAM)
-    .where(IS_DECLARED)
-)
-
-
-def _fetch_dependencies(connection: Connection, query: Any) -> list[Dependency]:
-    ordered = query.order_by(dependencies.c.dependent_id, dependencies.c.depends_on_id)
-    return [Dependency(**row) for row in connection.execute(ordered).mappings()]
-
-
-@dataclass(frozen=True)
-class _UnmetDependency(TypedRow):
-    """A dependency on a run or batch that has not succeeded."""
-
-    dependent_id: str
-    depends_on_id: str
-    run_state: str | None
-    successor_id: str | None
-    batch_id: str | None
-    has_lost_run: bool | None
-
-    @property
-    def final_outcome(self) -> str | None:
-        """The wording for the reason why the dependency will never be met, or `None` if it still may be."""
-        if self.batch_id is not None:
-            return "can never succeed, because one of its runs was deleted" if self.has_lost_run else None
-        if self.run_state is None:
-            return "was deleted"
-        if self.successor_id is not None:
-            return "was superseded"
-        return _CANCELS_DEPENDENTS.get(self.run_state)
-
-
-_UNMET = (
-    _UnmetDependency.select(
-        dependencies,
-        run_state=upstream_runs.c.state,
-        successor_id=_SUCCESSOR_ID,
-        batch_id=batches.c.id,
-        has_lost_run=batches.c.has_lost_run,
-    )
-    .select_from(WITH_UPSTREAM)
-    .where(among(dependencies.c.dependent_id), IS_DECLARED)
-    .where(or_(upstream_runs.c.state.is_(None), upstream_runs.c.state != RunState.SUCCEEDED.value))
-    .where(or_(batches.c.state.is_(None), batches.c.state != BatchState.SUCCEEDED.value))
-)
-
-
 def _decide(connection: Connection, run_ids: Collection[str]) -> dict[str, Cause | None]:
     """Decide which of these runs no longer need to wait.
 
@@ -568,7 +409,7 @@ def _decide(connection: Connection, run_ids: Collection[str]) -> dict[str, Cause
         return {}
     blocked: set[str] = set()
     causes: dict[str, Cause] = {}
-    for unmet in _UnmetDependency.read_all(connection.execute(_UNMET, {"ids": list(run_ids)}).mappings()):
+    for unmet in fetch_unmet(connection, run_ids):
         if unmet.final_outcome is None:
             blocked.add(unmet.dependent_id)
         else:

@@ -40,8 +40,6 @@ from actorjobs._store.sql.run_types import KeyedRun, RunId, RunRow
 from actorjobs._store.versions.keys import fetch_in_ranges
 from actorjobs.errors import PayloadInvalid
 
-IS_DECLARED = dependencies.c.depends_on_id != COMMIT
-"""The SQL condition for the dependencies that a dispatch declared, which excludes `COMMIT`."""
 _DEFERRED_IDS = (
     select(runs.c.id)
     .join(dependencies, dependencies.c.dependent_id == runs.c.id)

@@ -372,7 +372,7 @@ async def replay_run(ctx: RequestContext) -> Any:
     actions.require_flags(ctx, _list_flags(body))
     options = body.model_dump(exclude={"payload"})
     if body.payload is None:
-        replay = await ctx.runtime.runs._replay_with_notes(run.id, **options)  # pyright: ignore[reportPrivateUsage]
+        replay = await ctx.runtime.runs._replays.apply_to_one(run.id, **options)  # pyright: ignore[reportPrivateUsage]
     else:
         actions.require_edit_permission(ctx)
         draft = await load_draft(ctx, run)
@@ -380,7 +380,7 @@ async def replay_run(ctx: RequestContext) -> Any:
             replay = await replay_edited(ctx, draft, lambda: draft.read_json(body.payload), **options)
         except PayloadInvalid as error:
             raise PayloadInvalid(draft.redactor.text(str(error))) from None
-    return {"id": replay.handle.id, "existing": False, "notes": replay.notes}
+    return {"id": replay.run_id, "existing": False, "notes": replay.notes}
 
 
 async def reveal_secrets(ctx: RequestContext) -> Any:

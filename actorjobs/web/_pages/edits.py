@@ -33,9 +33,9 @@ async def edit_and_replay(ctx: RequestContext) -> Response:
     if submitted is not None:
         reason = form_value(submitted, "reason")
         with form.attribute_errors(draft.redactor.text):
-            new, notes = await replay_edited(ctx, draft, lambda: form.read(submitted), reason=reason, **options)
+            new_id, _, notes = await replay_edited(ctx, draft, lambda: form.read(submitted), reason=reason, **options)
         return await actions.redirect_with_notes(
-            ctx, f"/runs/{new.id}", action="replay", target=f"run {new.id}", notes=notes
+            ctx, f"/runs/{new_id}", action="replay", target=f"run {new_id}", notes=notes
         )
     recovery = await ctx.data.recovery(run)
     if not ctx.forms.has_failed("edit"):  # A refused edit stays on the page, even if the run has changed since.

@@ -107,7 +107,7 @@ async def test_link_that_succeeds_during_the_search_is_skipped(
     await runtime.queues.pause("ocr")
     await runtime.queues.pause("index")
     handle = await start()
-    find_current = runtime.store.dependencies.find_current
+    find_current = runtime.store.graph.find_current
 
     async def find_and_advance(run_id: str) -> str:
         link_id = await find_current(run_id)
@@ -115,7 +115,7 @@ async def test_link_that_succeeds_during_the_search_is_skipped(
         await harness.advance(2)
         return link_id
 
-    monkeypatch.setattr(runtime.store.dependencies, "find_current", find_and_advance)
+    monkeypatch.setattr(runtime.store.graph, "find_current", find_and_advance)
     assert await read_status(handle) == ("embed", "scheduled")
 
 

@@ -423,7 +423,7 @@ async def test_dependency_that_commits_after_the_merge_follows_it(client: aj.Run
     async with client.store.engine.begin() as connection:
         await connection.execute(update(dependencies).values(depends_on_id=run_id))
     await sweep(client)
-    [dependency] = await get_store(client).dependencies.list_for_runs([dependent.id])
+    [dependency] = await get_store(client).graph.list_for_runs([dependent.id])
     assert (dependency.depends_on_id, (await dependent.run()).state) == (holder.id, "scheduled")
 
 

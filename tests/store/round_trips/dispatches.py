@@ -134,7 +134,7 @@ async def take_over_failed_keys(trial: Trial) -> None:
     with trial.measure():
         ids = await insert_runs(store, *build(trial, keyed=True))
     assert [run.batch for run in await store.runs.get_each(ids)] == batches
-    assert [link.depends_on_id for link in await store.dependencies.list_for_runs(dependents)] == ids
+    assert [link.depends_on_id for link in await store.graph.list_for_runs(dependents)] == ids
 
 
 @operation()

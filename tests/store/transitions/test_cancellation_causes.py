@@ -16,7 +16,14 @@ from actorjobs._store.schema.tables import runs
 from actorjobs._store.store import Store
 from tests.features.transactions.test_transaction_kinds import asyncpg_pool
 from tests.store.conformance.features.dependencies import after, unblock
-from tests.store.conformance.support import cancel_run, claim_new_run, end, envelope, insert_runs
+from tests.store.conformance.support import (
+    cancel_run,
+    claim_new_run,
+    end,
+    envelope,
+    insert_runs,
+    retry_run,
+)
 from tests.support.waiting import becomes
 
 pytestmark = pytest.mark.slow
@@ -49,9 +56,9 @@ async def test_restored_run_can_be_canceled_separately(store: Store) -> None:
     [dependent] = await insert_runs(store, after(first))
     await cancel_run(store, first)
     await unblock(store, first)
-    await store.retries.reopen(dependent, None, None)
+    await retry_run(store, dependent, None, None)
     await cancel_run(store, dependent, f"it waited for {first}, which was canceled")
-    await store.retries.reopen(first, None, None)
+    await retry_run(store, first, None, None)
     assert (await store.runs.get(dependent)).state is RunState.CANCELED
 
 
@@ -59,7 +66,7 @@ async def test_run_that_is_reopened_as_blocked_is_recorded_as_scheduled(client: 
     [first] = await insert_runs(store, envelope())
     [dependent] = await insert_runs(store, after(first))
     await cancel_run(store, dependent)
-    await store.retries.reopen(dependent, None, None)
+    await retry_run(store, dependent, None, None)
     last_entry = (await client.runs.history(dependent))[-1]
     assert (last_entry.event, last_entry.state) == ("reopened", RunState.SCHEDULED)
 
@@ -75,7 +82,7 @@ async def test_retry_does_not_restore_a_dependent_that_is_being_replayed(postgre
         replay = after(first).model_copy(update={"replay_of": dependent})
         async with asyncpg_pool(postgres_url) as tx:
             await store.dispatches.insert_all([replay], tx)
-            retry = asyncio.create_task(store.retries.reopen(first, None, None))
+            retry = asyncio.create_task(retry_run(store, first, None, None))
             waiting = "SELECT count(*) FROM pg_locks WHERE pg_backend_pid() = ANY(pg_blocking_pids(pid))"
             await becomes(lambda: tx.fetchval(waiting))
         await retry

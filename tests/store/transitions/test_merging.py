@@ -20,7 +20,7 @@ from actorjobs._support.clock import VirtualClock
 from actorjobs.errors import RunNotFound
 from tests.store.conformance.features.dependencies import after
 from tests.store.conformance.features.uniqueness import unique
-from tests.store.conformance.support import claim_new_run, insert_runs, later
+from tests.store.conformance.support import claim_new_run, delete_run, insert_runs, later
 from tests.store.support import fetch, read_row, write_row
 
 QUEUED = Unique(while_="queued")
@@ -72,13 +72,13 @@ async def test_alias_resolves_to_its_run_but_is_no_run(store: Store, foreign: St
 
 async def test_alias_is_deleted_with_its_run(store: Store, holder: str, alias: str) -> None:
     assert await fetch(store, select(aliases)) == [(alias, holder)]
-    await store.deletions.delete(holder)
+    await delete_run(store, holder)
     assert await fetch(store, select(aliases)) == []
 
 
 async def test_dependency_on_an_alias_refers_to_its_run(store: Store, holder: str, alias: str) -> None:
     [dependent] = await insert_runs(store, after(alias))
-    [dependency] = await store.dependencies.list_for_runs([dependent])
+    [dependency] = await store.graph.list_for_runs([dependent])
     assert dependency.depends_on_id == holder
 
 

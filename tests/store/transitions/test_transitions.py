@@ -12,7 +12,18 @@ from actorjobs._support.clock import VirtualClock
 from actorjobs.errors import DuplicateRun, RunStateConflict
 from tests.store.conformance.features.dependencies import after
 from tests.store.conformance.features.uniqueness import PAYLOAD, dispatch_duplicate, unique
-from tests.store.conformance.support import cancel_run, claim_new_run, create_run_in, end, envelope, insert_runs, later
+from tests.store.conformance.support import (
+    cancel_run,
+    claim_new_run,
+    create_run_in,
+    delete_run,
+    end,
+    envelope,
+    insert_runs,
+    later,
+    reschedule_run,
+    retry_run,
+)
 from tests.store.databases import write_limit
 from tests.store.support import end_with_journal, fail_with_compensation, read_last_event, read_row, record_step
 
@@ -84,10 +95,10 @@ async def test_superseded_run_is_reopened_only_by_force_once_its_successor_is_de
     [error] = await store.retries.reopen_many([failed.id], None, None, scope=RetryScope(force=True))
     assert isinstance(error, DuplicateRun)
     assert (error.run_id, (await store.runs.get(failed.id)).state) == (replay, RunState.DEAD_LETTERED)
-    await store.deletions.delete(replay)
+    await delete_run(store, replay)
     with pytest.raises(RunStateConflict, match="it had a successor"):
-        await store.retries.reopen(failed.id, None, None)
-    assert (await store.retries.reopen(failed.id, None, None, scope=RetryScope(force=True))).state is RunState.QUEUED
+        await retry_run(store, failed.id, None, None)
+    assert (await retry_run(store, failed.id, None, None, scope=RetryScope(force=True))).state is RunState.QUEUED
 
 
 async def test_run_that_is_blocked_again_needs_no_unique_key(store: Store) -> None:
@@ -95,7 +106,7 @@ async def test_run_that_is_blocked_again_needs_no_unique_key(store: Store) -> No
     [link] = await insert_runs(store, after(dependency, **UNIQUE))
     await cancel_run(store, link)
     await insert_runs(store, unique())
-    assert (await store.retries.reopen(link, None, None)).is_blocked
+    assert (await retry_run(store, link, None, None)).is_blocked
 
 
 async def test_run_resumes_without_its_key_only_to_finish_a_compensation(store: Store) -> None:
@@ -105,10 +116,10 @@ async def test_run_resumes_without_its_key_only_to_finish_a_compensation(store: 
     await record_step(store, interrupted, state="pending")
     await end(store, interrupted, Outcome.FAILED, permanent=True)
     await insert_runs(store, unique())
-    assert (await store.retries.reopen(compensating.run_id, None, None)).state is RunState.QUEUED
+    assert (await retry_run(store, compensating.run_id, None, None)).state is RunState.QUEUED
     for claim in (compensated, interrupted):
         with pytest.raises(DuplicateRun):
-            await store.retries.reopen(claim.run_id, None, None, "charge", scope=RetryScope(force=True))
+            await retry_run(store, claim.run_id, None, None, "charge", scope=RetryScope(force=True))
 
 
 async def test_reopened_run_takes_the_key_of_its_original_period(store: Store, clock: VirtualClock) -> None:
@@ -118,7 +129,7 @@ async def test_reopened_run_takes_the_key_of_its_original_period(store: Store, c
     await cancel_run(store, old)
     await clock.advance(3600)
     await insert_runs(store, unique(rule))
-    assert (await store.retries.reopen(old, None, None)).unique_digest == digest
+    assert (await retry_run(store, old, None, None)).unique_digest == digest
 
 
 # Rescheduling
@@ -140,10 +151,10 @@ async def test_rescheduling_moves_the_expiry_and_clears_the_partition(store: Sto
 async def test_blocked_run_must_acquire_its_unique_key_to_be_rescheduled(store: Store, clock: VirtualClock) -> None:
     [dependency] = await insert_runs(store, envelope())
     first, second = await insert_runs(store, after(dependency, **UNIQUE), after(dependency, **UNIQUE))
-    await store.reschedules.reschedule(first, clock.now(), None, force=True)
+    await reschedule_run(store, first, clock.now(), None, force=True)
     assert await dispatch_duplicate(store, unique()) == first
     with pytest.raises(DuplicateRun):
-        await store.reschedules.reschedule(second, clock.now(), None, force=True)
+        await reschedule_run(store, second, clock.now(), None, force=True)
 
 
 async def test_run_that_lost_its_key_is_not_rescheduled_next_to_the_new_holder(

@@ -74,7 +74,7 @@ async def test_unblocked_run_is_due_now_and_loses_its_dependencies(
     assert (result.due, result.has_more) == ((NextAttempt(QUEUE, JOB, ready, 1),), False)
     row = await read_row(store, ready)
     assert (row.available_at, row.seq) == (clock.now(), before.seq + 1)
-    assert {link.run_id for link in await store.dependencies.list_for_runs([ready, waiting])} == {waiting}
+    assert {link.run_id for link in await store.graph.list_for_runs([ready, waiting])} == {waiting}
 
 
 @both_paths
@@ -102,7 +102,7 @@ async def test_only_blocked_runs_of_the_namespace_are_unblocked(store: Store, fo
     canceled, blocked = await insert_runs(store, after(dependency.run_id), after(dependency.run_id))
     await cancel_run(store, canceled)
     await end(store, dependency)
-    assert await store.dependencies.list_dependents(dependency.run_id) == [blocked]
+    assert await store.graph.list_dependents(dependency.run_id) == [blocked]
     assert await unblock(foreign, dependency.run_id) == UnblockResult()
     assert list_due(await unblock(store, dependency.run_id)) == [blocked]
 
@@ -285,7 +285,7 @@ async def test_dependency_that_is_replayed_just_before_its_lock_cancels_nothing(
 
     monkeypatch.setattr(unblocking, "_lock", replay_and_lock)
     assert not (await sweep(store)).canceled
-    [dependency] = await store.dependencies.list_for_runs([dependent])
+    [dependency] = await store.graph.list_for_runs([dependent])
     assert dependency.depends_on_id == replay
 
 
@@ -298,21 +298,21 @@ async def test_only_blocked_dependents_of_dead_letters_are_counted(store: Store,
     canceled, direct, _, _ = await insert_runs(store, after(dead.id), after(dead.id), after(dead.id), after(waiting))
     await insert_runs(store, after(direct))
     await cancel_run(store, canceled)
-    [blockage] = await store.dependencies.list_blockages(10, 10)
+    [blockage] = await store.graph.list_blockages(10, 10)
     assert (blockage.job, blockage.example, blockage.blocked, blockage.is_exact) == (JOB, dead.id, 3, True)
-    [blockage] = await store.dependencies.list_blockages(10, 2)
+    [blockage] = await store.graph.list_blockages(10, 2)
     assert (blockage.blocked, blockage.is_exact) == (2, False)
-    assert await foreign.dependencies.list_blockages(10, 10) == []
+    assert await foreign.graph.list_blockages(10, 10) == []
 
 
 async def test_dependency_on_a_batch_is_listed_with_its_name_and_state(store: Store) -> None:
     batch = await store.batches.open(new_id(), "import")
     listed, _ = await insert_runs(store, after(batch), after(batch))
     expected = Dependency(run_id=listed, depends_on_id=batch, is_batch=True, name="import", state="open")
-    assert await store.dependencies.list_for_runs([listed]) == [expected]
+    assert await store.graph.list_for_runs([listed]) == [expected]
 
 
 async def test_current_run_of_a_failed_run_is_its_replay(store: Store) -> None:
     failed = await create_run_in(store, RunState.DEAD_LETTERED)
     [replay] = await insert_runs(store, await store.runs.envelope(failed.id))
-    assert await store.dependencies.find_current(failed.id) == replay
+    assert await store.graph.find_current(failed.id) == replay

@@ -12,7 +12,17 @@ from actorjobs._support.clock import VirtualClock
 from actorjobs.errors import DuplicateRun
 from tests.store.conformance.features.dependencies import after, unblock
 from tests.store.conformance.features.uniqueness import NEW_TRACE, OLD_TRACE, PAYLOAD, dispatch_duplicate, unique
-from tests.store.conformance.support import JOB, cancel_run, claim_new_run, create_run_in, end, insert_runs, later, take
+from tests.store.conformance.support import (
+    JOB,
+    cancel_run,
+    claim_new_run,
+    create_run_in,
+    end,
+    insert_runs,
+    later,
+    retry_run,
+    take,
+)
 from tests.store.databases import Stores
 from tests.store.support import (
     build_cipher,
@@ -61,7 +71,7 @@ async def test_unfinished_run_loses_its_key_at_a_deadline_that_a_retry_restarts(
     await clock.advance(1)
     await insert_runs(store, unique())
     assert await dispatch_duplicate(store, unique(daily)) == succeeded.id
-    await store.retries.reopen(retried, None, None)
+    await retry_run(store, retried, None, None)
     assert await dispatch_duplicate(store, unique(tenant="retried")) == retried
 
 
@@ -173,7 +183,7 @@ async def test_first_unblocked_duplicate_takes_the_key_and_the_dependents_of_the
     assert [attempt.run_id for attempt in result.due] == [first]
     assert [(summary.run_id, summary.state) for summary in result.canceled] == [(second, RunState.CANCELED)]
     assert (await store.runs.get(second)).reason == f"duplicate of run {first}, which does the work instead"
-    assert await store.dependencies.list_dependents(first) == [dependent]
+    assert await store.graph.list_dependents(first) == [dependent]
     assert await dispatch_duplicate(store, unique()) == first
     assert [claim.run_id for claim in await take(store)] == [first]
 
