@@ -26,6 +26,8 @@ class SqlSyntax:
     """A condition that `id` is in the list parameter `ids`."""
     id_text: str
     """An expression for `id` as a canonical string."""
+    is_supported: str
+    """A condition that the JSON object `:versions`, of versions by job, supports a run's version."""
     pack: Callable[[Sequence[str]], Any]
     """A function that converts a list to a parameter for `in_list`."""
     pack_ids: Callable[[Sequence[str]], Any]
