@@ -69,8 +69,9 @@ class Mailbox:
         """Remove and return the claims that match."""
         queued = self._take_queued()
         removed = [waiting for waiting in (*self._reserved, *queued) if matches(waiting)]
-        self._reserved = [waiting for waiting in self._reserved if waiting not in removed]
-        self._put_first([waiting for waiting in queued if waiting not in removed])
+        removed_ids = set(map(id, removed))
+        self._reserved = [waiting for waiting in self._reserved if id(waiting) not in removed_ids]
+        self._put_first([waiting for waiting in queued if id(waiting) not in removed_ids])
         return removed
 
     def _put_first(self, claims: list[WaitingClaim]) -> None:
