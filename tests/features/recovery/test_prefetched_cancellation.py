@@ -38,8 +38,8 @@ async def send(mail: Mail) -> None:
 
 
 @aj.job("mail:send-all", queue="mail", chunk=aj.Chunk(2))
-async def send_all(mails: list[Mail]) -> None:
-    started.extend(mail.user for mail in mails)
+async def send_all(emails: list[Mail]) -> None:
+    started.extend(mail.user for mail in emails)
 
 
 @aj.job("mail:saga", queue="mail")
