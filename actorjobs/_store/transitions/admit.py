@@ -27,7 +27,7 @@ from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.run import Accepted, Deferred, Envelope, KeyReused, RunState, describe_state, has_exclusive_key
 from actorjobs._model.work_key import REUSED_KEY_WARNING
 from actorjobs._store import states
-from actorjobs._store.context import StoreContext, build_events, record_events
+from actorjobs._store.context import StoreContext, build_events, delete_runs, record_events
 from actorjobs._store.dependencies.links import protect_joined_links
 from actorjobs._store.dependencies.references import (
     as_blocked,
@@ -44,8 +44,8 @@ from actorjobs._store.recovery.replays import Succession, SuccessorPlan, plan_su
 from actorjobs._store.recovery.rewind import find_started
 from actorjobs._store.recovery.sources import find_withdrawn_children
 from actorjobs._store.recovery.takeover import take_over
-from actorjobs._store.schema.bulk import MAX_LIST_SIZE, insert_rows, update_all, update_runs
-from actorjobs._store.schema.columns import Values, among
+from actorjobs._store.schema.bulk import MAX_LIST_SIZE, fetch_ids, insert_rows, update_all, update_runs
+from actorjobs._store.schema.columns import Values, among, force_index, is_found, unindexed
 from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.sql.new_rows import NewRow, NewRows, NewRun
 from actorjobs._store.sql.run_types import KeyedRun, LinkedRun, RunRow, RunStatus
@@ -269,13 +269,37 @@ class _Result:
                 events += build_events([run], "accepted", RunState.QUEUED, now, principal=envelope.dispatched_by)
         record_events(self.connection, events)
 
-    def reject_foreign_links(self, envelopes: Sequence[Envelope]) -> None:
+    def resolve_chains(self, envelopes: Sequence[Envelope]) -> None:
+        """Reject the links that continue in another chain, and discard those that repeat deleted links."""
+
         def read_key(run_id: str) -> str | None:
             return self.connection.scalar(select(runs.c.idempotency_key).where(runs.c.id == run_id))
 
         successor_ids = {run_id for _, run_id in self.successors}
-        for index, error in find_foreign_links(envelopes, self.results, successor_ids, read_key):
-            self.results[index] = error
+        repeated_ids: set[str] = set()
+        for (link, head, new), error in find_foreign_links(envelopes, self.results, successor_ids, read_key):
+            if head not in new or self._has_rivals([envelopes[index] for index in new], error.run_id):
+                self.results[link] = error
+                continue
+            for index in new:
+                self.results[index] = self.results[link]
+                repeated_ids.add(envelopes[index].id)
+        if repeated_ids:
+            delete_runs(self.connection, sorted(repeated_ids))
+            self.inserted = [run for run in self.inserted if run.row["id"] not in repeated_ids]
+
+    def _has_rivals(self, links: Sequence[Envelope], later_id: str | None) -> bool:
+        """Return `True` if a link of another job has the key of one of the new links before run `later_id`."""
+        edges = select(dependencies.c.dependent_id).where(dependencies.c.depends_on_id == runs.c.id)
+        is_link = runs.c.is_intermediate.is_not(None) | is_found(edges.where(dependencies.c.dependent_id == later_id))
+        query = select(runs.c.id).where(
+            runs.c.namespace == self.context.namespace,
+            unindexed(runs.c.tenant == (links[0].tenant or ""), is_link),
+        )
+        query = self.context.dialect.read_latest(force_index(query, runs, "actorjobs_runs_key"))
+        keys = {link.idempotency_key for link in links if link.idempotency_key is not None}
+        holder_ids = set(fetch_ids(self.connection, query, runs.c.idempotency_key, keys))
+        return not holder_ids.issubset(link.id for link in links)
 
     def restore_keys(self, indexes: Iterable[int]) -> None:
         values: dict[str, Values] = {}
@@ -369,8 +393,8 @@ class Admission:
         for index, row in enumerate(rows):
             result.results.append(row if isinstance(row, Exception) else results.get(index, gone))
         if has_references:
-            result.dependents = [(envelopes[index], outcome) for index, outcome in results.items()]
-            result.reject_foreign_links(envelopes)
+            result.resolve_chains(envelopes)
+            result.dependents = [(envelopes[index], result.results[index]) for index in results]
         return result
 
     def _follow_releases(self, connection: Connection, valid: dict[int, NewRun], result: _Result) -> Outcomes:
