@@ -15,7 +15,7 @@ from itertools import groupby
 from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
-from actorjobs._admin.audit import suppress_entries
+from actorjobs._admin.audit import describe_override, suppress_entries
 from actorjobs._admin.bulk import Plan, Preview, build_plan, describe_newer_runs
 from actorjobs._admin.context import AdminContext
 from actorjobs._admin.filters import authorize_batch, check_string
@@ -416,6 +416,9 @@ class Batches:
         still dispatched. A warning is logged if completed steps are not compensated, or if
         a run is spared.
 
+        The batch stays canceled until you retry it, or a batch that encloses it. Retrying
+        one of its runs restores only that run and its chain.
+
         Args:
             batch_id: The ID of the batch.
             reason: An explanation to record with the change.
@@ -501,7 +504,7 @@ class Batches:
             notes += describe_newer_runs(len(await self._store.runs.states(newer_ids)))  # This omits the batches.
         return notes
 
-    async def retry(self, batch_id: str, *, reason: str | None = None) -> BatchInfo:
+    async def retry(self, batch_id: str, *, reason: str | None = None, force: bool = False) -> BatchInfo:
         """Retry the dead-lettered and expired runs of a batch, and undo its cancellation.
 
         This includes its callbacks and unfinished nested batches. The batch then
@@ -512,16 +515,18 @@ class Batches:
         Args:
             batch_id: The ID of the batch.
             reason: An explanation to record with the change.
+            force: Whether to retry runs that are out of order, or obsolete only because of
+                their parents.
 
         Returns:
             The batch after the change.
 
         Raises:
             RunNotFound: The batch does not exist.
-            InvalidOption: `reason` is not a string.
+            InvalidOption: An argument is invalid.
             PolicyDenied: The policy denies the `read` or `retry` action.
         """
-        for note in await self._retry(batch_id, reason=reason):
+        for note in await self._retry(batch_id, reason=reason, force=force):
             logger.warning("%s", note)
         return await self.get(batch_id)
 
@@ -536,7 +541,7 @@ class Batches:
         return Preview([*run_ids, *canceled_ids], len(run_ids), notes if canceled_ids else ())
 
     async def _retry(
-        self, batch_id: str, *, reason: str | None = None, previewed: Collection[str] | None = None
+        self, batch_id: str, *, reason: str | None = None, force: bool = False, previewed: Collection[str] | None = None
     ) -> Sequence[str]:
         """Retry a batch like `retry`, or only the IDs from `_preview_retry`, and return the warnings."""
         info = await self.get(batch_id)
@@ -545,7 +550,8 @@ class Batches:
         retry = await self._store.batches.plan_retry(batch_id)
         if previewed is not None:
             await self._check_not_canceled_since(retry, previewed)
-        await self._audit.record_start("retry", f"batch {batch_id}", reason=reason, tenant=info.tenant)
+        target = f"batch {batch_id}{describe_override(force=force)}"
+        await self._audit.record_start("retry", target, reason=reason, tenant=info.tenant)
         async with AsyncExitStack() as holds:
             holds.enter_context(self._guard.including_parts(info.tenant))
             for nested_id in retry.resumed_ids[1:]:
@@ -559,10 +565,10 @@ class Batches:
                 where=RunFilter(state=tuple(REOPENABLE)),
                 run_ids=run_ids,
                 has_filter=False,
-                command=f"runs retry --batch {batch_id}",
+                command=f"batches retry {batch_id}",
             )
             with suppress_entries():
-                result = await self._runs._retries.apply_to_plan(plan, reason, batch_ids=retry.source_ids)
+                result = await self._runs._retries.apply_to_plan(plan, reason, force=force, batch_ids=retry.source_ids)
             left = await self._store.batches.list_left_canceled(retry.resumed_ids, retry.source_ids)
             roots = await self._store.batches.find_root_causes(left.keys())
         newer = describe_newer_runs(len(failed_ids) - len(run_ids))

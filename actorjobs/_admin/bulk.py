@@ -128,7 +128,7 @@ class RunChange(NamedTuple):
         run: The run after the change.
         children: The children that a retry has included.
         notes: Warnings for the operator, as in `BulkResult`.
-        summary: Sentences that name the other chain links that have changed. They are not logged.
+        summary: Sentences about the effect on the run's chain, or the lack of any effect. They are not logged.
     """
 
     run: Run

@@ -9,8 +9,9 @@ from typing import NamedTuple
 from actorjobs._admin.command import select_allowed
 from actorjobs._engine.services import Services
 from actorjobs._jobs.handler.context import running_context
-from actorjobs._model.lifecycle import REOPENABLE
+from actorjobs._model.lifecycle import REOPENABLE, UNFINISHED
 from actorjobs._model.run import BLOCKED_UNTIL, Run, RunState
+from actorjobs._store.dependencies.links import CanceledLinks
 from actorjobs.errors import PolicyDenied, RunStateConflict
 
 _MAX_NAMED_LINKS = 10
@@ -82,32 +83,43 @@ class Chains:
                 f"Run {run.id} is blocked by {noun} {cause_id}, which has failed. Use `{group} retry {cause_id}`."
             )
 
-    async def list_canceled_links(self, run: Run, *, force: bool) -> Sequence[Run]:
-        """Return the links to restore before a run, which would otherwise be canceled again, earliest first.
+    async def describe_active_link(self, run: Run) -> list[str]:
+        """Name the link that a succeeded run's chain has reached, if it has one."""
+        link_id = await self._store.graph.find_active_link(run.id) if run.state is RunState.SUCCEEDED else None
+        if link_id is None or not await select_allowed(self._services, "read", [link_id]):
+            return []
+        return [f"Its chain has continued with {await self._name_links([link_id])}. To stop it, cancel that run."]
+
+    async def list_canceled_links(self, run: Run, *, force: bool) -> CanceledLinks:
+        """Return the links to restore with a run, whose chain would otherwise stay canceled.
 
         Raises:
             PolicyDenied: The caller may not retry one of the links.
             RunStateConflict: One of the links has yet to stop, or another dependency would cancel the chain again.
         """
-        if run.state not in REOPENABLE or run.replayed_as is not None or run.available_at < BLOCKED_UNTIL:
-            return ()
-        link_ids = await self._store.graph.find_canceled_links(run.id)
+        was_blocked = run.available_at >= BLOCKED_UNTIL
+        if run.state not in REOPENABLE or run.replayed_as is not None or not (was_blocked or run.batch):
+            return CanceledLinks()
+        links = await self._store.graph.find_canceled_links(run.id, run.batch)
+        link_ids = [*links.earlier, *links.later]
+        if not link_ids:
+            return links
         if len(await select_allowed(self._services, "retry", link_ids)) < len(link_ids):
-            raise PolicyDenied(f"Run {run.id} was canceled with an earlier link of its chain, which you may not retry.")
-        links = {link.id: link for link in await self._store.runs.get_existing(link_ids, omit_large=True)}
-        for link in links.values():
-            if link.finished_at is None:
+            raise PolicyDenied(f"Run {run.id} was canceled with another link of its chain, which you may not retry.")
+        states = await self._store.runs.states(links.earlier)
+        for link_id, state in states.items():
+            if state in UNFINISHED:
                 raise RunStateConflict(
-                    f"Run {run.id} cannot be restored yet, because an earlier link of its chain, run {link.id}, "
+                    f"Run {run.id} cannot be restored yet, because an earlier link of its chain, run {link_id}, "
                     "is still being canceled. Try again when that link has finished."
                 )
-        if not link_ids:
-            return ()
         obsolescence = (await self._store.runs.find_obsolete([run.id])).get(run.id)
         if obsolescence is not None and not (force and obsolescence.allows_force(in_bulk=False)):
-            return ()  # The run itself is about to be refused.
-        await self._check_dependencies(run, link_ids)
-        return [links[link_id] for link_id in link_ids if link_id in links]
+            return CanceledLinks()  # The run itself is about to be refused.
+        if links.earlier:
+            await self._check_dependencies(run, links.earlier)
+        # A link that was being canceled may have succeeded since the search.
+        return links._replace(earlier=[link_id for link_id in links.earlier if states.get(link_id) in REOPENABLE])
 
     async def _check_dependencies(self, run: Run, link_ids: Sequence[str]) -> None:
         """Refuse to restore links if only some of them could then be performed."""

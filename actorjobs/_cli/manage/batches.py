@@ -116,12 +116,21 @@ async def seal(runtime: Runtime, batch_id: BatchId, as_json: JsonOption = False)
 
 @app.command()
 @with_client
-async def retry(runtime: Runtime, batch_id: BatchId, reason: Reason = None, as_json: JsonOption = False) -> None:
+async def retry(
+    runtime: Runtime,
+    batch_id: BatchId,
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Retry runs that are out of order, or obsolete only because of their parents."),
+    ] = False,
+    reason: Reason = None,
+    as_json: JsonOption = False,
+) -> None:
     """Retry the failed runs in a batch and resume the batch.
 
     Obsolete runs, and runs that were canceled separately, are left unchanged and reported.
     """
-    notes = await runtime.batches._retry(batch_id, reason=reason)
+    notes = await runtime.batches._retry(batch_id, reason=reason, force=force)
     _print_batches([await runtime.batches.get(batch_id)], as_json)
     print_notes(notes)
 

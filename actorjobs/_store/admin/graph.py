@@ -17,7 +17,9 @@ from actorjobs._store.dependencies.graph import (
     upstream_runs,
 )
 from actorjobs._store.dependencies.links import (
+    CanceledLinks,
     OtherLinks,
+    find_active_link,
     find_canceled_links,
     find_continuing_links,
     find_other_links,
@@ -90,9 +92,16 @@ class GraphStore(Repository):
         return find_continuing_links(connection, run_ids)
 
     @reads
-    def find_canceled_links(self, connection: Connection, run_id: str) -> Sequence[str]:
-        """Return the links that a recovery of this run restores, earliest first."""
-        return find_canceled_links(connection, run_id)
+    def find_canceled_links(self, connection: Connection, run_id: str, batch: str | None) -> CanceledLinks:
+        """Return the links that a recovery of this run restores."""
+        return find_canceled_links(connection, run_id, batch)
+
+    @reads
+    def find_active_link(self, connection: Connection, run_id: str) -> str | None:
+        """Return the ID of the link that a chain has reached after this succeeded link, unless the chain has ended."""
+        link_id = find_active_link(connection, run_id)
+        link = None if link_id is None else follow_successors(self._context, connection, [link_id]).get(link_id)
+        return link.id if link is not None and (link.is_dead_letter or not link.is_finished) else None
 
     @reads
     def find_remaining_causes(self, connection: Connection, run_ids: Sequence[str]) -> RootCauses:

@@ -126,7 +126,7 @@ def select_dependents(row_type: type[TypedRow], is_included: ColumnElement[bool]
 
     def is_followed(run_id: ColumnElement[str]) -> ColumnElement[bool]:
         # A scalar subquery keeps the planners from joining the runs, which could read all of them.
-        return select(is_included).where(runs.c.id == run_id).scalar_subquery()
+        return and_(~among(run_id), select(is_included).where(runs.c.id == run_id).scalar_subquery())
 
     found = _walk(dependencies.c.depends_on_id, dependencies.c.dependent_id, is_followed)
     query = row_type.select(runs, **found.c).outerjoin_from(found, runs, runs.c.id == found.c.dependent_id)
@@ -373,9 +373,18 @@ def find_failed_dependencies(connection: Connection, run_ids: Collection[str]) -
     return {run_id: causes[run_id] for run_id in run_ids if run_id in causes}
 
 
+def _traverse_dependents(connection: Connection, ids: Collection[str]) -> Iterator[_Dependent]:
+    return _traverse(connection, _Dependent, _DEPENDENTS, ids, lambda dependent: dependent.id)
+
+
+def find_blocked_runs(connection: Connection, ids: Collection[str]) -> dict[str, str]:
+    """Map each run that these IDs block, directly or not, to a dependency through which they block it."""
+    return {edge.id: edge.depends_on_id for edge in _traverse_dependents(connection, ids) if edge.id}
+
+
 def find_dependent_batches(connection: Connection, ids: Collection[str]) -> set[str]:
     """Return the batches that depend on these IDs, directly or through blocked runs."""
-    return _list_batches(_traverse(connection, _Dependent, _DEPENDENTS, ids, lambda dependent: dependent.id))
+    return _list_batches(_traverse_dependents(connection, ids))
 
 
 def _list_batches(dependents: Iterable[_Dependent]) -> set[str]:

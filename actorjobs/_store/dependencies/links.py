@@ -9,12 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from functools import cache, partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from sqlalchemy import Connection, and_, select
 
-from actorjobs._model.run import RunState
+from actorjobs._model.run import RunState, parse_batch_id
+from actorjobs._store.dependencies.batches import with_ancestors
 from actorjobs._store.dependencies.graph import IS_BLOCKED, RootCauses, find_root_causes, is_awaited, select_dependents
 from actorjobs._store.schema.bulk import fetch_among, fetch_ids, update_all
 from actorjobs._store.schema.columns import among, is_found
@@ -22,6 +24,11 @@ from actorjobs._store.schema.tables import dependencies, runs
 from actorjobs._store.schema.typed_row import TypedRow
 from actorjobs._store.sql.new_rows import NewRow
 from actorjobs._store.sql.run_types import RunId, RunStatus
+
+L = TypeVar("L", bound=RunId)
+
+MAX_NEIGHBORS = 200
+"""The number of runs, in the order of their IDs, among which `find_active_link` searches."""
 
 
 @dataclass(frozen=True)
@@ -34,6 +41,8 @@ class _Link(RunStatus):
     has_cancel_request: bool
     has_waiter: bool
     has_other_dependent: bool
+    follows_dependency: bool
+    """Whether the link's cancellation came from one of its dependencies."""
 
     @property
     def is_cancelable(self) -> bool:
@@ -56,6 +65,14 @@ class _Link(RunStatus):
 @dataclass(frozen=True)
 class _NextLink(RunStatus):
     is_intermediate: bool | None
+    canceled_with: str | None
+
+
+@dataclass(frozen=True)
+class _Neighbor(RunStatus):
+    is_intermediate: bool | None
+    inserted_at: datetime
+    insert_seq: int
 
 
 @dataclass(frozen=True)
@@ -79,6 +96,11 @@ _OTHER_DEPENDENTS = (
     .where(_others.c.finished_at.is_(None))
     .correlate(runs, dependencies)
 )
+_SOURCE_EDGE = (
+    select(_edges.c.dependent_id)
+    .where(_edges.c.dependent_id == runs.c.id, _edges.c.depends_on_id == runs.c.canceled_with)
+    .correlate(runs)
+)
 _LINKS = (
     _Link.select(
         runs,
@@ -86,6 +108,7 @@ _LINKS = (
         has_cancel_request=runs.c.cancel_requested_at.is_not(None),
         has_waiter=is_awaited(runs.c.id),
         has_other_dependent=is_found(_OTHER_DEPENDENTS),
+        follows_dependency=is_found(_SOURCE_EDGE),
     )
     .join_from(dependencies, runs, runs.c.id == dependencies.c.depends_on_id)
     .where(runs.c.is_intermediate.is_not(None))
@@ -124,18 +147,35 @@ class OtherLinks(NamedTuple):
     """The runs that wait for the link, unless it is the last."""
 
 
+class CanceledLinks(NamedTuple):
+    """The IDs of the links that a recovery restores with a run, in the order of the chain."""
+
+    earlier: Sequence[str] = ()
+    later: Sequence[str] = ()
+
+
 def _fetch_previous(connection: Connection, run_ids: Iterable[str]) -> list[_Link]:
     return _Link.read_all(fetch_among(connection, _LINKS, dependencies.c.dependent_id, run_ids))
 
 
-def _walk_back(connection: Connection, run_ids: Iterable[str], *, passes: Callable[[_Link], bool]) -> list[_Link]:
-    """Return the links before these runs, nearest first, up to and including the first that `passes` rejects."""
-    found: dict[str, _Link] = {}
+def _fetch_next(connection: Connection, run_ids: Iterable[str]) -> list[_NextLink]:
+    return _NextLink.read_all(fetch_among(connection, _NEXT_LINKS, dependencies.c.depends_on_id, run_ids))
+
+
+def _walk(
+    fetch: Callable[[Connection, Iterable[str]], list[L]],
+    connection: Connection,
+    run_ids: Iterable[str],
+    *,
+    passes: Callable[[L], bool],
+) -> list[L]:
+    """Return the links on one side of these runs, nearest first, through the first that `passes` rejects."""
+    found: dict[str, L] = {}
     frontier: list[str] = list(run_ids)
     while frontier:
-        previous = _fetch_previous(connection, frontier)
+        adjacent = fetch(connection, frontier)
         frontier = []
-        for link in previous:
+        for link in adjacent:
             if link.id in found:  # Chains can share a link, and corrupt rows can form a cycle.
                 continue
             found[link.id] = link
@@ -157,7 +197,7 @@ def find_other_links(connection: Connection, run_id: str) -> OtherLinks:
             return not link.is_needed_by_others
         return not link.has_succeeded  # The links before a canceled or expired link may still be performed.
 
-    links = _walk_back(connection, [run_id], passes=passes)
+    links = _walk(_fetch_previous, connection, [run_id], passes=passes)
     cancelable = [link for link in links if link.is_cancelable and link.id != run_id]
     earlier = [link.id for link in cancelable if not link.is_needed_by_others]
     shared = [link.id for link in cancelable if link.is_needed_by_others]
@@ -173,22 +213,55 @@ def find_continuing_links(connection: Connection, run_ids: Iterable[str]) -> dic
     return {link.dependent_id: link.id for link in links if link.is_cancelable and not link.has_cancel_request}
 
 
-def find_canceled_links(connection: Connection, run_id: str) -> Sequence[str]:
-    """Return the links before a run that were canceled through a later link, or are being canceled, earliest first."""
+def find_canceled_links(connection: Connection, run_id: str, batch: str | None) -> CanceledLinks:
+    """Return the links that were canceled together with a run, or are being canceled.
+
+    Their cancellation came from a later link, from the run's batch, or from an earlier link that
+    has not ended the chain after all. `restore_dependents` covers those that came from the run.
+    """
+    batch_ids = with_ancestors(connection, [parse_batch_id(batch)] if batch else [])
     find_earlier = cache(partial(_find_earlier_ids, connection))
 
-    def is_canceled_by_later_link(link: _Link) -> bool:
+    def is_canceled_with_chain(link: _Link) -> bool:
         source_id = link.canceled_with
-        if not link.is_canceled or source_id is None or link.id == run_id:
+        if not link.is_canceled or source_id is None or link.id == run_id or link.follows_dependency:
             return False
         # The source can be any later link, even of another chain that shares this one.
-        return source_id == run_id or link.id in find_earlier(source_id)
+        return source_id == run_id or source_id in batch_ids or link.id in find_earlier(source_id)
 
-    # An interrupted recovery has left unfinished links, and continues before them.
-    links = _walk_back(
-        connection, [run_id], passes=lambda link: not link.is_finished or is_canceled_by_later_link(link)
-    )
-    return [link.id for link in reversed(links) if is_canceled_by_later_link(link)]
+    def passes(link: _Link) -> bool:
+        # An interrupted recovery has left unfinished links, and continues before them.
+        return not link.is_finished or link.follows_dependency or is_canceled_with_chain(link)
+
+    earlier: list[str] = []
+    viable_ids: set[str] = set()
+    for link in reversed(_walk(_fetch_previous, connection, [run_id], passes=passes)):
+        if is_canceled_with_chain(link) or (link.state == RunState.CANCELED and link.canceled_with in viable_ids):
+            earlier.append(link.id)
+            viable_ids.add(link.id)
+        elif link.state not in (RunState.CANCELED, RunState.EXPIRED):
+            viable_ids.add(link.id)
+
+    def is_canceled_with_batch(link: _NextLink) -> bool:
+        return link.state == RunState.CANCELED and link.canceled_with in batch_ids
+
+    following = _walk(_fetch_next, connection, [run_id], passes=is_canceled_with_batch) if batch_ids else []
+    return CanceledLinks(earlier, [link.id for link in following if is_canceled_with_batch(link)])
+
+
+def find_active_link(connection: Connection, run_id: str) -> str | None:
+    """Return the first link after a succeeded link that has not succeeded too.
+
+    A link loses its dependency rows when it is unblocked. But one statement has inserted
+    the chain's links, so they have the same time, consecutive numbers, and nearby IDs.
+    """
+    query = _Neighbor.select(runs).where(runs.c.id >= run_id).order_by(runs.c.id).limit(MAX_NEIGHBORS)
+    neighbors = _Neighbor.read_all(connection.execute(query).mappings())
+    by_position = {(run.inserted_at, run.insert_seq): run for run in neighbors}
+    link = next((run for run in neighbors if run.id == run_id), None)
+    while link is not None and link.has_succeeded:
+        link = by_position.get((link.inserted_at, link.insert_seq + 1)) if link.is_intermediate else None
+    return None if link is None else link.id
 
 
 def find_remaining_causes(connection: Connection, run_ids: Collection[str]) -> RootCauses:
@@ -200,28 +273,19 @@ def find_remaining_causes(connection: Connection, run_ids: Collection[str]) -> R
 
 def _find_ended_before(connection: Connection, run_ids: Collection[str]) -> set[str]:
     """Return the nearest link before each run that has expired, was canceled, or is being canceled."""
-    links = _walk_back(connection, run_ids, passes=lambda link: not (link.is_finished or link.ends_chain))
+    links = _walk(_fetch_previous, connection, run_ids, passes=lambda link: not (link.is_finished or link.ends_chain))
     return {link.id for link in links if link.ends_chain}
 
 
 def _find_canceled_ends(connection: Connection, run_ids: Collection[str]) -> set[str]:
     """Return the canceled last links that come after these runs."""
-    canceled_ids: set[str] = set()
-    seen: set[str] = set()
-    frontier = set(run_ids)
-    while pending := frontier - seen:
-        seen |= pending
-        for later in _NextLink.read_all(fetch_among(connection, _NEXT_LINKS, dependencies.c.depends_on_id, pending)):
-            if later.is_intermediate:
-                frontier.add(later.id)
-            elif later.state == RunState.CANCELED:
-                canceled_ids.add(later.id)
-    return canceled_ids
+    links = _walk(_fetch_next, connection, run_ids, passes=lambda link: bool(link.is_intermediate))
+    return {link.id for link in links if link.state == RunState.CANCELED and not link.is_intermediate}
 
 
 def _find_earlier_ids(connection: Connection, run_id: str) -> set[str]:
     """Return the links before a run, back to the last one that has succeeded."""
-    links = _walk_back(connection, [run_id], passes=lambda link: not link.has_succeeded)
+    links = _walk(_fetch_previous, connection, [run_id], passes=lambda link: not link.has_succeeded)
     return {link.id for link in links if not link.has_succeeded}
 
 

@@ -118,6 +118,7 @@ class LinkedRun(RunStatus):
     is_intermediate: bool | None
     order_rank: int | None
     finished_at: datetime | None
+    cancel_requested_at: datetime | None
 
     @property
     def is_order_holder(self) -> bool:

@@ -6,13 +6,13 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, func, literal
 
 from actorjobs._model.lifecycle import CANCELABLE
 from actorjobs._model.run import Run, RunState
 from actorjobs._store import states
 from actorjobs._store.context import StoreContext, build_events, record_events, sanitize_text, writes
-from actorjobs._store.dependencies.graph import find_journaled
+from actorjobs._store.dependencies.graph import find_blocked_runs, find_journaled
 from actorjobs._store.durable.children import Abandonment, abandon, abandon_awaited, find_causes
 from actorjobs._store.durable.wakeups import wake
 from actorjobs._store.limits.positions import pin
@@ -21,9 +21,12 @@ from actorjobs._store.recovery.reopening import reopened_values
 from actorjobs._store.recovery.rewind import find_compensable, reopen_journals
 from actorjobs._store.recovery.sources import Origin, decide_sources
 from actorjobs._store.schema.bulk import update_all, update_runs
+from actorjobs._store.schema.columns import UtcDateTime
+from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.run_rows import row_to_summary
 from actorjobs._store.sql.run_types import LockedRun, RunId
 from actorjobs._store.transitions.commands import Commands, ResolveQueue
+from actorjobs._store.transitions.unblock import Cause, finish_blocked
 
 
 class CancelStore(Commands):
@@ -46,12 +49,15 @@ class CancelStore(Commands):
     ) -> Mapping[str, Run | RunSummary]:
         """Cancel runs in one transaction. `single` means that the caller has named the run.
 
-        For `canceled_with`, `with_parent`, and `handler_id`, see `Origin`.
+        A chain link that is only asked to stop may still succeed, so its later links are canceled
+        now. So are those of a named link. Otherwise, they follow shortly, and a filter that
+        matches them can still count them. For `canceled_with`, `with_parent`, and `handler_id`,
+        see `Origin`.
 
         Returns:
-            The changed runs by ID. Unless `single` is set, those that have finished are only
-                summarized. A run is omitted if it is missing, superseded, already being
-                canceled, or finished without being a dead letter.
+            The changed runs by ID, with those links. Unless `single` is set, those that have
+                finished are only summarized. A run is omitted if it is missing, superseded, already
+                being canceled, or finished without being a dead letter.
         """
         context = self._context
         rows = self._lock_rows(connection, LockedRun, run_ids)
@@ -70,7 +76,10 @@ class CancelStore(Commands):
         outdated = (row for row in rows if row.id in sources and row.canceled_with != sources[row.id])
         update_runs(connection, {row.id: {"canceled_with": sources[row.id]} for row in outdated})
         results: dict[str, Run | RunSummary] = {row.id: row_to_summary(row) for row in changed}
-        results.update(self._reread(connection, [row for row in changed if single or not row.is_finished]))
+        detailed = [row for row in changed if single or not row.is_finished]
+        results.update(self._reread(connection, detailed))
+        later_links = _cancel_later_links(connection, [row.id for row in detailed if row.is_intermediate], now)
+        results.update((link.run_id, link) for link in later_links)
         return results
 
     @writes
@@ -80,6 +89,14 @@ class CancelStore(Commands):
         This is a separate transaction, because locking a child after its parent could deadlock.
         """
         abandon_awaited(self._context, connection, run_ids)
+
+
+def _cancel_later_links(connection: Connection, run_ids: Sequence[str], now: datetime) -> Sequence[RunSummary]:
+    causes = {
+        run_id: Cause(f"it waited for {dependency_id}, which was canceled", canceled_with=dependency_id)
+        for run_id, dependency_id in find_blocked_runs(connection, run_ids).items()
+    }
+    return finish_blocked(connection, causes, RunState.CANCELED, now)
 
 
 def cancel_locked(
@@ -118,7 +135,9 @@ def cancel_locked(
         update_all(connection, (run.id for run in finished), **ended, reason=sanitize_text(reason))
         record_events(connection, build_events(finished, "canceled", RunState.CANCELED, now, reason, by))
     if requested:
-        values = {"cancel_requested_at": now, "cancel_forced_at": now if force else None}
+        # Keep the first time, because `restore_dependents` skips the runs that were canceled before it.
+        requested_at = func.coalesce(runs.c.cancel_requested_at, literal(now, UtcDateTime()))
+        values = {"cancel_requested_at": requested_at, "cancel_forced_at": now if force else None}
         # A later dispatch must not join a run that is being canceled.
         update_all(
             connection, (run.id for run in requested), **values, reason=sanitize_text(reason), unique_digest=None

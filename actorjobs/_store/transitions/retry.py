@@ -12,7 +12,7 @@ from actorjobs._model.run import Run, RunState, Transition
 from actorjobs._store import states
 from actorjobs._store.context import StoreContext, build_events, record_events, writes
 from actorjobs._store.dependencies.batches import reopen_batches
-from actorjobs._store.dependencies.graph import find_dependent
+from actorjobs._store.dependencies.graph import find_dependent, find_journaled
 from actorjobs._store.limits.positions import pin
 from actorjobs._store.recovery.reopening import block_again, find_future_due_times, reopened_values, restore_dependents
 from actorjobs._store.recovery.retries import RetryScope, check_reopening
@@ -135,7 +135,9 @@ def _reopen_locked(
     update_all(connection, (run.id for run in reopened if run.id not in blocked_ids), **reopened_values(now))
     if reopened:
         reopen_batches(connection, reopened)
-        restore_dependents(connection, reopened, now)
+        # These runs only finish their cancellation. See `keep_cancellations`.
+        canceling_ids = find_journaled(connection, [run.id for run in reopened if run.has_failed_while_canceling])
+        restore_dependents(connection, [run for run in reopened if run.id not in canceling_ids], now)
 
     delayed = find_future_due_times(connection, reopened, now)
     update_runs(connection, {run_id: states.redirected(at, RunState.SCHEDULED) for run_id, at in delayed.items()})

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 import orjson
-from sqlalchemy import Connection, Table, bindparam, or_, select, text, update
+from sqlalchemy import Connection, Table, bindparam, case, or_, select, text, update
 
 from actorjobs._codec import MAX_SIZE
 from actorjobs._codec.encryption import is_encrypted
@@ -122,6 +122,7 @@ class _CanceledBatch(TypedRow):
     id: str
     state: str
     finished_at: datetime | None
+    cancel_requested_at = None
 
 
 _BLOCKED_SUMMARIES = SummaryRow.select(runs).where(*IS_BLOCKED)
@@ -292,21 +293,17 @@ class DependencyStore(Repository):
 
     @writes
     def resume(self, connection: Connection, batch_id: str) -> None:
-        """Resume a canceled batch and restore its dependents.
-
-        The runs of the batch have to be retried separately. If one of them was retried
-        first, that has resumed the batch, but has not restored its dependents.
-        """
+        """Undo the cancellation of a batch, and restore its dependents. Its runs have to be retried separately."""
+        # Even a batch that is not canceled can have canceled dependents, if it had already succeeded.
         may_restore = batches.c.canceled_at.is_not(None) | batches.c.has_lost_run.is_(None)
         query = _CanceledBatch.select(batches, finished_at=batches.c.canceled_at).where(
             batches.c.namespace == self._context.namespace, batches.c.id == batch_id, may_restore
         )
         causes = _CanceledBatch.read_all(connection.execute(query).mappings())
         canceled = [batch.id for batch in causes if batch.finished_at is not None]
-        was_open = batches.c.id.in_(canceled), batches.c.sealed_at.is_(None)
-        still_open = update(batches).where(*was_open).values(canceled_at=None, finally_at=None)
-        connection.execute(still_open.values(state=BatchState.OPEN.value, ended_at=None))
         resume_batches(connection, canceled)
+        state = case((batches.c.sealed_at.is_(None), BatchState.OPEN.value), else_=BatchState.RUNNING.value)
+        connection.execute(update(batches).where(batches.c.id.in_(canceled)).values(canceled_at=None, state=state))
         restore_dependents(connection, causes, self._context.now(connection))
 
 
@@ -357,8 +354,8 @@ def _advance_runs(context: StoreContext, connection: Connection, run_ids: list[s
     # Read the time last, so that it is not earlier than any change observed above.
     now = context.now(connection)
     started = _start(context, connection, free, inputs.merged, now)
-    canceled = _finish(connection, causes, RunState.CANCELED, now)
-    failed = _finish(connection, inputs.rejected, RunState.DEAD_LETTERED, now)
+    canceled = finish_blocked(connection, causes, RunState.CANCELED, now)
+    failed = finish_blocked(connection, inputs.rejected, RunState.DEAD_LETTERED, now)
     return replace(started, canceled=[*started.canceled, *canceled], failed=failed)
 
 
@@ -489,7 +486,7 @@ def _start_unique(
     joined = {run_id: other for run_id, other in duplicates.items() if run_id in deferred_at}
     for run_id in duplicates.keys() - joined.keys():
         causes[run_id] = Cause(f"duplicate of run {duplicates[run_id]}, which does the work instead")
-    canceled = _finish(connection, causes, RunState.CANCELED, now)
+    canceled = finish_blocked(connection, causes, RunState.CANCELED, now)
     substitute(context, connection, [(rows[run_id], other) for run_id, other in duplicates.items()])
     due = move_messages(context, connection, duplicates)
     replace_with_aliases(context, connection, joined)
@@ -509,7 +506,9 @@ def _restore_dispatch(run: RunRow, dispatch: NewRun, now: datetime) -> Values:
     return {**timing, **states.admitted(timing["available_at"], run.seq + 1, RunState(timed["state"]))}
 
 
-def _finish(connection: Connection, causes: Mapping[str, Cause], state: RunState, now: datetime) -> list[RunSummary]:
+def finish_blocked(
+    connection: Connection, causes: Mapping[str, Cause], state: RunState, now: datetime
+) -> list[RunSummary]:
     """Cancel or dead-letter blocked runs. They keep their dependencies, which a retry checks again."""
     if not causes:
         return []
