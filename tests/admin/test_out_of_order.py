@@ -136,7 +136,7 @@ async def test_bulk_and_batch_retries_report_overtaken_runs(
     await harness.advance(30)
     failing.clear()
     await runtime.batches.retry(batch.id)
-    assert f"runs retry --batch {batch.id} --force" in caplog.text
+    assert f"batches retry {batch.id} --force" in caplog.text
     for recover in (runtime.runs.retry_many, runtime.runs.replay_many):
         result = await recover(job="late:apply")
         assert (result.done, len(result.failed)) == (0, 2)
@@ -145,6 +145,18 @@ async def test_bulk_and_batch_retries_report_overtaken_runs(
     assert (await runtime.runs.retry_many(job="late:apply", force=True)).done == 2
     await harness.drain()
     assert done == list("CAB")
+
+
+async def test_forced_retry_of_a_batch_recovers_overtaken_runs(harness: JobHarness) -> None:
+    failing.update("A")
+    async with harness.runtime.batch("events") as batch:
+        await batch.dispatch_many([apply.envelope(event) for event in "AB"])
+    await harness.advance(30)
+    failing.clear()
+    await harness.runtime.batches.retry(batch.id, force=True)
+    await harness.advance(1)
+    assert done == list("BA")
+    assert (await harness.runtime.batches.get(batch.id)).state == "succeeded"
 
 
 async def test_retry_waits_for_a_concurrent_claim(postgres_url: str) -> None:

@@ -6,7 +6,8 @@ cancellation and an application's own commands.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -34,6 +35,14 @@ DEFAULT_STATES = {"retry": "dead_lettered", "replay": "dead_lettered", "reschedu
 
 Command = tuple[str, Action]
 Filter = dict[str, Any]
+
+
+@contextmanager
+def _keeping_batches_canceled(world: World) -> Generator[None]:
+    query = "SELECT id FROM actorjobs_batches WHERE canceled_at IS NOT NULL ORDER BY id"
+    before = world.database.query(query)
+    yield
+    world.require(world.database.query(query) == before, "revived a canceled batch")
 
 
 class Operator:
@@ -111,7 +120,8 @@ class Operator:
     # Commands
 
     async def _recover(self, verb: str, run: Run, world: World, **options: Any) -> None:
-        await getattr(world.runtime.runs, verb)(run.id, **options)
+        with _keeping_batches_canceled(world):
+            await getattr(world.runtime.runs, verb)(run.id, **options)
         self._record_recovery(world, run.item)
         if previous := self._application.previous_links.get(run.item):
             self._check_restored_link(world, previous)
@@ -135,7 +145,8 @@ class Operator:
         await self._run_bulk("reschedule", where | {"run_at": world.facts.now + timedelta(seconds=seconds)}, world)
 
     async def _run_bulk(self, verb: str, where: Filter, world: World) -> None:
-        result: BulkResult = await getattr(world.runtime.runs, f"{verb}_many")(**where)
+        with _keeping_batches_canceled(world):
+            result: BulkResult = await getattr(world.runtime.runs, f"{verb}_many")(**where)
         world.warnings.messages += [*result.notes, *(message for _, message in result.failed)]
         if verb == "cancel":
             # A link that was canceled through its next link now counts as canceled separately.

@@ -29,7 +29,9 @@ COMPARED_COLUMNS = {
     "actorjobs_waits": "run_id, name, state, awaited_id",
     "actorjobs_messages": "recipient_id, name, state",
     "actorjobs_dependencies": "dependent_id, depends_on_id",
-    "actorjobs_batches": "name, state, deleted_done, deleted_failed, has_lost_run, ended_at IS NULL",
+    "actorjobs_batches": """
+        name, state, deleted_done, deleted_failed, has_lost_run, ended_at IS NULL, canceled_at IS NULL
+    """,
     "actorjobs_schedules": "last_run",
     "simulated_rows": "number",
 }
