@@ -39,6 +39,7 @@ from actorjobs._model.run import (
 from actorjobs._model.tracestate import Member, with_member
 from actorjobs._store.dependencies.links import CanceledLinks
 from actorjobs._store.recovery.replays import ReplayRefused
+from actorjobs._store.recovery.retries import RetryScope
 from actorjobs._store.recovery.ticks import ScheduleBusy, get_schedule_name
 from actorjobs._store.search.filters import Selection
 from actorjobs._store.store import Store
@@ -146,14 +147,15 @@ class Replays(Command):
         if self._guard.is_enabled:
             await self._guard.require_on("replay", await self._store.runs.get(run_id), envelope)
         links = CanceledLinks()
+        scope = RetryScope(force=force, spared_ids=[run_id])
         if not (in_bulk or again):
             run = await self._store.runs.get(run_id)
             with self._guard.including_parts(run.tenant, run):
                 links = await Chains(self._services).list_canceled_links(run, force=force)
-                await self._restore_links(links.earlier, reason, notes, force=force)
+                await self._restore_links(links.earlier, reason, notes, scope)
         # Dispatch middleware has already seen this envelope, and would now record the operator's context in it.
         accepted = await self._context.pipeline.process(envelope, is_replay=True, middleware=())
-        await self._restore_links(links.later, reason, notes, force=force)
+        await self._restore_links(links.later, reason, notes, scope)
         new_id = accepted.run_id
         if isinstance(accepted, KeyReused):
             notes.record_reused_key(new_id, run_id)
@@ -168,14 +170,14 @@ class Replays(Command):
         return new_id
 
     async def _restore_links(
-        self, link_ids: Sequence[str], reason: str | None, notes: CommandNotes, *, force: bool
+        self, link_ids: Sequence[str], reason: str | None, notes: CommandNotes, scope: RetryScope
     ) -> None:
         """Undo the cancellation of chain links. Only the first can have started, and is replayed if it compensated."""
         if link_ids and (await self._store.runs.recovery(link_ids[0])).starts_over:
-            await self._dispatch(link_ids[0], notes=notes, reason=reason, force=force)
+            await self._dispatch(link_ids[0], notes=notes, reason=reason, force=scope.force)
             link_ids = link_ids[1:]
         if link_ids:
-            await Retries(self._context, self._bulk, self._resolve).retry_together(link_ids, reason, notes, force=force)
+            await Retries(self._context, self._bulk, self._resolve).retry_together(link_ids, reason, notes, scope)
 
     async def _without_inputs(self, dependencies: Sequence[After]) -> tuple[After, ...]:
         """Return the dependencies of a replay with a complete payload, which needs no deleted run's result."""

@@ -34,7 +34,7 @@ class Waits:
         self.callers: list[asyncio.Task[bool]] = []
         store: Any = self
         store.runs = self
-        store.dependencies = self
+        store.graph = self
         store.result_signals = self
         self.results = Results(store, self.runtime_clock)
 

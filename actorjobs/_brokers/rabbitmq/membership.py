@@ -61,7 +61,7 @@ class NamespaceInUse(TopologyMismatch, InvalidOption):
     """
 
 
-class _QueueDeleted(BrokerUnavailable):
+class BrokerQueueDeleted(BrokerUnavailable):
     """The queue was deleted during a try, by this worker or by another."""
 
 
@@ -103,7 +103,7 @@ class Membership:
 
     async def _join_with_retries(self) -> None:
         for _ in range(MAX_TRIES - 1):
-            with suppress(NamespaceInUse, _QueueDeleted, ChannelNotFoundEntity):
+            with suppress(NamespaceInUse, BrokerQueueDeleted, ChannelNotFoundEntity):
                 await self._try_to_join()
                 return
             await self._clock.sleep(RETRY_DELAY)
@@ -127,7 +127,7 @@ class Membership:
         try:
             await call_driver(channel.basic_consume(self._topology.workers, _discard, no_ack=True))
         except ChannelNotFoundEntity as error:
-            raise _QueueDeleted(one_line(str(error))) from error
+            raise BrokerQueueDeleted(one_line(str(error))) from error
 
     async def _declare(self, channel: AbstractChannel) -> None:
         """Declare the queue for this store. If it exists for another, try to delete it, and raise."""
@@ -139,7 +139,9 @@ class Membership:
             if not is_mismatch(str(error), STORE_ARGUMENT):
                 raise
             if await delete_unused_queue(self._connection, queue):
-                raise _QueueDeleted(f"Another store declared the queue {queue} while this worker joined it.") from None
+                raise BrokerQueueDeleted(
+                    f"Another store declared the queue {queue} while this worker joined it."
+                ) from None
             raise NamespaceInUse(
                 f"A worker of another store is consuming the namespace {self._topology.namespace!r} in RabbitMQ, so "
                 "each store would get only some of the published jobs. Use another namespace (ACTORJOBS_NAMESPACE) or "

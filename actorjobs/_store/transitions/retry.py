@@ -76,7 +76,7 @@ class RetryStore(Commands):
         selected = set(run_ids)
         errors = check_reopening(context, connection, rows, selected, scope, from_step)
         rows = [row for row in rows if row.id not in errors]
-        reopened, rejected = self._reopen_from_the_top(connection, rows, selected, reason, by)
+        reopened, rejected = self._reopen_from_the_top(connection, rows, selected, reason, by, scope)
         if conflicts := {run_id: error for run_id, error in rejected.items() if run_id not in selected}:
             raise DuplicateChild(conflicts)
         errors |= rejected
@@ -94,7 +94,13 @@ class RetryStore(Commands):
         return [*(errors.get(run_id) or updated.get(run_id) for run_id in run_ids), *map(updated.get, children)]
 
     def _reopen_from_the_top(
-        self, connection: Connection, rows: Sequence[RunRow], selected: Set[str], reason: str | None, by: str | None
+        self,
+        connection: Connection,
+        rows: Sequence[RunRow],
+        selected: Set[str],
+        reason: str | None,
+        by: str | None,
+        scope: RetryScope,
     ) -> tuple[Sequence[RunRow], Mapping[str, DuplicateRun]]:
         """Reopen the selected runs, and then their children. Return the reopened runs and the conflicts."""
         now = self._context.now(connection)
@@ -102,7 +108,7 @@ class RetryStore(Commands):
         rejected: dict[str, DuplicateRun] = {}
         level = [row for row in rows if row.id in selected]
         while level:
-            rejected |= _reopen_locked(self._context, connection, level, now, reason, by)
+            rejected |= _reopen_locked(self._context, connection, level, now, reason, by, scope.spared_ids)
             parents = {row.id: row for row in level if row.id not in rejected}
             reopened += parents.values()
             level = [row for row in rows if row.parent in parents and row.id not in selected]
@@ -116,6 +122,7 @@ def _reopen_locked(
     now: datetime,
     reason: str | None,
     by: str | None,
+    spared_ids: Collection[str],
 ) -> dict[str, DuplicateRun]:
     """Give finished runs all of their attempts again, and restore the dependents that were canceled with them.
 
@@ -137,7 +144,7 @@ def _reopen_locked(
         reopen_batches(connection, reopened)
         # These runs only finish their cancellation. See `keep_cancellations`.
         canceling_ids = find_journaled(connection, [run.id for run in reopened if run.has_failed_while_canceling])
-        restore_dependents(connection, [run for run in reopened if run.id not in canceling_ids], now)
+        restore_dependents(connection, [run for run in reopened if run.id not in canceling_ids], now, spared_ids)
 
     delayed = find_future_due_times(connection, reopened, now)
     update_runs(connection, {run_id: states.redirected(at, RunState.SCHEDULED) for run_id, at in delayed.items()})
