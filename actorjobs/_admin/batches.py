@@ -416,8 +416,8 @@ class Batches:
         still dispatched. A warning is logged if completed steps are not compensated, or if
         a run is spared.
 
-        The batch stays canceled until you retry it, or a batch that encloses it. Retrying
-        one of its runs restores only that run and its chain.
+        The batch stays canceled until you retry it. Retrying one of its runs restores only
+        that run and its chain.
 
         Args:
             batch_id: The ID of the batch.

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
 from actorjobs._engine.services import Services
+from actorjobs._model.run import is_run_id, parse_batch_id
 from actorjobs._model.work_key import REUSED_KEY_WARNING
 from actorjobs._store.reports import active_metadata
 from actorjobs.errors import StoreUnavailable
@@ -30,6 +32,7 @@ class CommandNotes:
         self._postponed_jobs: set[str] = set()
         self._queues: set[str] = set()
         self._link_ids: list[str] = []
+        self._batch_ids: set[str] = set()
         self._reused_keys: list[str] = []
 
     def record_reused_key(self, run_id: str, original_id: str) -> None:
@@ -48,6 +51,10 @@ class CommandNotes:
         """Record the retried runs or the replays that may be links of chains."""
         self._link_ids.extend(run_ids)
 
+    def record_batches(self, batches: Iterable[str | None]) -> None:
+        """Record the `batch` of retried runs or of replays."""
+        self._batch_ids.update(parse_batch_id(batch) for batch in batches if batch)
+
     async def describe(self) -> tuple[str, ...]:
         """Return the notes."""
         unchecked = [
@@ -59,36 +66,48 @@ class CommandNotes:
             for job in sorted(self._postponed_jobs)
             if job not in self._registry.jobs
         ]
-        unserved = [
-            f"No active worker is consuming queue {queue!r}, so its runs will wait until you start one."
-            for queue in await self._find_unserved_queues()
-        ]
-        return (*self._reused_keys, *unchecked, *await self._describe_canceled_chains(), *unserved)
+        notes = [*self._reused_keys, *unchecked]
+        with suppress(StoreUnavailable):  # The command has already taken effect.
+            notes += await self._describe_canceled_chains()
+            notes += await self._describe_canceled_batches()
+            notes += await self._describe_unserved_queues()
+        return tuple(notes)
 
     async def _describe_canceled_chains(self) -> list[str]:
         if not self._link_ids:
             return []
-        try:
-            causes = await self._store.graph.find_remaining_causes(self._link_ids)
-        except StoreUnavailable:  # The command has already taken effect.
-            return []
+        causes = await self._store.graph.find_remaining_causes(self._link_ids)
         commands = [f"`runs retry {run_id}`" for run_id in sorted(causes.run_ids)]
         commands += [f"`batches retry {batch_id}`" for batch_id in sorted(causes.batch_ids)]
         if not commands:
             return []
-        named = ", ".join(commands[:_MAX_NAMED_COMMANDS])
-        if len(commands) > _MAX_NAMED_COMMANDS:
-            named += f", and likewise for {len(commands) - _MAX_NAMED_COMMANDS} more"
+        named = _join_commands(commands)
         return [f"A chain cannot finish while another of its links is canceled or expired. To restore it, use {named}."]
 
-    async def _find_unserved_queues(self) -> list[str]:
+    async def _describe_canceled_batches(self) -> list[str]:
+        batch_ids = list(filter(is_run_id, self._batch_ids))  # A corrupt run can have any text as its batch.
+        canceled_ids = await self._store.batches.list_canceled(batch_ids) if batch_ids else ()
+        if not canceled_ids:
+            return []
+        named = _join_commands([f"`batches retry {batch_id}`" for batch_id in sorted(canceled_ids)])
+        return [f"A canceled batch accepts no more runs, and doesn't dispatch `then`. To resume it, use {named}."]
+
+    async def _describe_unserved_queues(self) -> list[str]:
         if not self._queues:
             return []
-        try:
-            workers = await self._store.workers.list()
-        except StoreUnavailable:  # The command has already taken effect.
-            return []
-        return [queue for queue in sorted(self._queues) if not active_metadata(workers, queue)]
+        workers = await self._store.workers.list()
+        return [
+            f"No active worker is consuming queue {queue!r}, so its runs will wait until you start one."
+            for queue in sorted(self._queues)
+            if not active_metadata(workers, queue)
+        ]
+
+
+def _join_commands(commands: Sequence[str]) -> str:
+    named = ", ".join(commands[:_MAX_NAMED_COMMANDS])
+    if len(commands) > _MAX_NAMED_COMMANDS:
+        named += f", and likewise for {len(commands) - _MAX_NAMED_COMMANDS} more"
+    return named
 
 
 class NoteLog:

@@ -72,6 +72,7 @@ class Replays(Command):
         run = await self._resolve(run_id, merge=True)
         notes = CommandNotes(self._services)
         new_id = await self._dispatch(run.id, notes=notes, **options)
+        notes.record_batches([run.batch])
         return Replay(new_id, run.job, await notes.describe())
 
     async def apply_to_plan(
@@ -93,7 +94,7 @@ class Replays(Command):
         plan = replace(plan, where=replace(where, replayed=False))
         notes = CommandNotes(self._services)
         dispatch = partial(self._dispatch, notes=notes, delay=delay, reason=reason, force=force)
-        replays = _BulkReplay(self._store, dispatch, selection, again=again)
+        replays = _BulkReplay(self._store, dispatch, selection, notes, again=again)
         plan = replace(plan, apply_in_order=self._bulk.with_runs(plan, replays.apply_in_order))
         async with self._bulk.hold_batch(plan.where.batch):
             apply = self._bulk.with_runs(plan, replays.apply)
@@ -195,11 +196,18 @@ class _BulkReplay:
     """
 
     def __init__(
-        self, store: Store, dispatch: Callable[..., Awaitable[object]], selection: Selection, *, again: bool
+        self,
+        store: Store,
+        dispatch: Callable[..., Awaitable[str]],
+        selection: Selection,
+        notes: CommandNotes,
+        *,
+        again: bool,
     ) -> None:
         self._store = store
         self._dispatch = dispatch
         self._selection = selection
+        self._notes = notes
         self._again = again
         self.ticks = RefusedTicks()
 
@@ -235,7 +243,7 @@ class _BulkReplay:
             return skips[run.id].attach(ReplayRefused(skips[run.id].reason))
         try:
             # Another caller may be replaying or retrying the same runs concurrently.
-            await self._dispatch(run.id, again=self._is_repeated(run), only_if=run.state, in_bulk=True)
+            new_id = await self._dispatch(run.id, again=self._is_repeated(run), only_if=run.state, in_bulk=True)
         except StoreUnavailable:
             raise
         except (ReplayRefused, ScheduleBusy) as refusal:
@@ -244,4 +252,7 @@ class _BulkReplay:
             return False
         except ActorJobsError as error:
             return error
+        if run.batch:
+            self._notes.record_links([new_id])
+            self._notes.record_batches([run.batch])
         return True

@@ -11,6 +11,7 @@ from pydantic import BaseModel
 import actorjobs as aj
 from actorjobs._model.run import new_id
 from tests.cli.conftest import Cli, Shell
+from tests.support.waiting import TIMEOUT_SECONDS
 
 
 class Mail(BaseModel):
@@ -120,3 +121,31 @@ def test_purging_a_tenant_dispatches_no_callback_of_its_oldest_batch(cli: Cli) -
     assert asyncio.run(sweep()) == (1, 1)
     assert cli("tenants", "purge", "acme", "--yes")[0] == 0
     assert asyncio.run(sweep()) == (0, 0)
+
+
+async def perform_first_link() -> list[str]:
+    """Dispatch a chain, and return the IDs of its succeeded link and of the link that waits."""
+
+    @aj.job("mail:send")
+    async def send(*, snoozes: bool) -> None:
+        if snoozes:
+            raise aj.Snooze(3600)
+
+    async with aj.Runtime(jobs=[send]) as runtime:
+        chain = await aj.chain(send.step(snoozes=False), send.step(snoozes=True)).dispatch()
+        [first] = [run for run in await runtime.runs.list() if run.id != chain.id]
+        await runtime.runs.wait(first.id, TIMEOUT_SECONDS)
+        return [first.id, chain.id]
+
+
+def test_late_cancellation_names_the_active_link(cli: Cli, empty_store: None) -> None:
+    first_id, active_id = asyncio.run(perform_first_link())
+    _, output, note = cli("runs", "cancel", first_id, "--yes")
+    assert f"Nothing was canceled, because run {first_id} has succeeded." in output + note
+    assert f"Its chain has continued with run {active_id}" in output + note
+
+
+def test_batch_retry_accepts_force(cli: Cli, empty_store: None) -> None:
+    batch, _ = asyncio.run(dispatch_batch_and_chain())
+    cli("batches", "cancel", batch)
+    assert cli.json("batches", "retry", batch, "--force")[0]["canceled"] == 0

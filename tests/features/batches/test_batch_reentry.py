@@ -547,7 +547,10 @@ async def test_immediately_canceled_batch_finishes_after_retry(
     assert ((await batch.progress()).state, done) == ("failed", ["finally"])
     await (runtime.runs.retry(run.id) if is_run_retried else runtime.batches.retry(batch.id))
     await clock.advance(minutes=1)
-    if not is_sealed and not is_run_retried:
+    if is_run_retried:
+        assert ((await batch.progress()).state, done) == ("failed", ["finally", "row", "finally"])
+        return
+    if not is_sealed:
         assert ((await batch.progress()).state, done) == ("open", ["finally", "row"])
         await runtime.batches.seal(batch.id)
         await clock.advance(minutes=1)

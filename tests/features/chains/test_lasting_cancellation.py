@@ -24,6 +24,11 @@ async def work(name: str) -> None:
     done.append(name)
 
 
+@aj.job("videos:brief", retention=60)
+async def brief() -> None:
+    pass
+
+
 @aj.job("videos:encode")
 async def encode(*, finishes: bool) -> None:
     done.append("encode")
@@ -215,10 +220,29 @@ async def test_recovery_of_a_run_restores_its_chain_but_not_its_batch(
 
 async def test_bulk_retry_of_every_member_leaves_the_batch_canceled(harness: JobHarness) -> None:
     batch = await cancel_batch(harness)
-    await harness.runtime.runs.retry_many(batch=batch.id, state="canceled")
+    result = await harness.runtime.runs.retry_many(batch=batch.id, state="canceled")
+    assert result.notes[0].endswith(f"To resume it, use `batches retry {batch.id}`.")
     await harness.advance(20)
     assert sorted(done) == ["a", "b", "c", "finally", "other"]
     assert (await harness.runtime.batches.get(batch.id)).canceled_at is not None
+
+
+@pytest.mark.parametrize("recovery", ["retry_many", "replay_many"])
+async def test_bulk_recovery_of_a_first_link_warns_about_its_chain(harness: JobHarness, recovery: str) -> None:
+    await cancel_batch(harness)
+    result = await getattr(harness.runtime.runs, recovery)(payload={"name": "a"}, state="canceled")
+    assert result.notes[0].startswith("A chain cannot finish")
+
+
+async def test_retention_keeps_the_plain_dependency_of_a_canceled_run(every_url: str) -> None:
+    async with JobHarness(work, brief, store=every_url) as harness:
+        first = await brief.options(delay=10).dispatch()
+        await work.options(after=first).dispatch("report")
+        await first.cancel()
+        await harness.advance(900)
+        await harness.runtime.runs.retry(first.id)
+        await harness.advance(20)
+    assert done == ["report"]
 
 
 async def test_retry_of_a_nested_batch_leaves_the_outer_batch_canceled(harness: JobHarness) -> None:
