@@ -26,7 +26,7 @@ def exempt_global_connections(actor: Actor) -> None:
         found += holders.values()
         level = [part for holder in holders.values() for part in _list_parts(holder)]
         skipped = (*skipped, ModuleType, type)  # Following these any further would search every library.
-    vars(actor)[_GLOBALS] = [value for value in found + level if is_connection_type(type(value))]
+    vars(actor)[_GLOBALS] = [value for value in found + level if _is_connection(value)]
 
 
 def list_connections(actor: Actor, busy_actors: Iterable[Actor] = ()) -> list[Any]:
@@ -48,8 +48,13 @@ def find_open_connections(actor: Actor, busy_actors: Iterable[Actor] = ()) -> li
     return list(filter(is_in_transaction, list_connections(actor, busy_actors)))
 
 
+def _is_connection(value: object) -> bool:
+    kind: type = type(value)  # Reading `__class__` would evaluate a lazy proxy.
+    return is_connection_type(kind)
+
+
 def _search(value: Any, *, depth: int) -> list[object]:
-    if is_connection_type(type(value)):
+    if _is_connection(value):
         return [value]
     parts = _list_parts(value) if depth else []
     return [found for part in parts for found in _search(part, depth=depth - 1)]
