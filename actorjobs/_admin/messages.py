@@ -8,8 +8,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from actorjobs._admin.context import AdminContext
-from actorjobs._codec import TypeCodec, clip, decode
-from actorjobs._codec.details import encode_with_details
+from actorjobs._codec import TypeCodec, clip
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import current_effect_scope, require_step
 from actorjobs._jobs.durable.values import encode_names, message_codec
@@ -113,16 +112,15 @@ class MessageSender:
                 f"Expected one of: {', '.join(declared)}."
             )
         codec = declared.get(name) or message_codec(outgoing.value.__class__)
-        text, details = encode_with_details(codec, codec.conform(outgoing.value) if declared else outgoing.value)
+        value = codec.encode_result(codec.conform(outgoing.value) if declared else outgoing.value)
         if key is None and (scope := current_effect_scope()) is not None:
-            key = scope.effect_key("Sending a message", (recipient, name, decode(text)))[0]
+            key = scope.effect_key("Sending a message", (recipient, name, value.value))[0]
             key = str(EffectKey.parse(key).without_checkpoint())  # Only dispatches need the checkpoint.
         return Message(
             id=new_id(),
             recipient=recipient if run is None else run.id,
             name=name,
-            value=text,
-            value_details=details,
+            value=value,
             hidden_fields=encode_names(codec.hidden_fields),
             key=key,
             sender=_sender(),

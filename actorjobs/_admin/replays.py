@@ -140,7 +140,7 @@ class Replays(Command):
             edited = None if is_new_model else get_unset_fields(original)
             # An edit of `Run.payload` has field names, even if the model declares aliases.
             encoded = definition.payload.encode(payload, edited=edited, by_name=True)
-            changes |= {"payload": encoded.value, "unset_fields": encoded.unset_fields, "version": definition.version}
+            changes |= {**encoded.to_fields(), "version": definition.version}
             changes["after"] = await self._without_inputs(original.after)
         if reason is not None:
             changes["meta"] = original.meta | {"replay_reason": clip(reason, LIMITS.error_message)}

@@ -1,11 +1,4 @@
-"""Keep the details of a value that its JSON lacks: unset fields and the names of time zones.
-
-`UnsetFields` is the record of both. A payload stores it as `unset_fields`. A result, a
-step result, or a message stores it as `details`, after a checksum of the record and the
-JSON. A previous release may rewrite such a value without its details, which the checksum
-then invalidates. The checksum could confirm a guess at the value, so details are
-encrypted and redacted with their value.
-"""
+"""Apply a value's record, which has its unset fields, its omitted fields, and its time zones."""
 
 from __future__ import annotations
 
@@ -13,35 +6,13 @@ from typing import Any, TypeVar
 
 import orjson
 
-from actorjobs._codec.fields_set import record_unset, restore_unset
-from actorjobs._codec.invalid_values import is_trivially_valid
-from actorjobs._codec.json_text import TypeCodec
-from actorjobs._codec.time_zones import find_zones, restore_zones
-from actorjobs._model.unset_fields import UnsetFields
-from actorjobs._model.zone_names import compute_checksum
+from actorjobs._codec.fields_set import restore_omitted, restore_unset
+from actorjobs._codec.round_trip import walk_schema
+from actorjobs._codec.time_zones import restore_zones
+from actorjobs._model.marks import Path, group_omitted, is_omitted
+from actorjobs._model.unset_fields import UnsetFields, walk_objects
 
 T = TypeVar("T")
-
-
-def build_record(
-    codec: TypeCodec,
-    value: object,
-    written: object,
-    text: str,
-    *,
-    raw: object = None,
-    edited: UnsetFields | None = None,
-) -> UnsetFields | None:
-    """Return the record of an encoded value, if it needs one. See `record_unset` for the arguments."""
-    is_untyped = codec.allows_untyped and not is_trivially_valid(value, plain_only=True)
-    record = None
-    if codec.has_model_defaults or is_untyped:
-        record = record_unset(value, written, text, raw=raw, edited=edited)
-    if codec.has_datetimes or is_untyped:
-        zones = {} if edited is None else edited.find_unchanged_zones(written)
-        zones |= find_zones(raw, written) | find_zones(value, written)
-        record = UnsetFields.add_zones(record, zones, written, text)
-    return record
 
 
 def apply_record(value: T, record: UnsetFields) -> T:
@@ -52,30 +23,45 @@ def apply_record(value: T, record: UnsetFields) -> T:
     """
     written = orjson.loads(record.payload_json)
     restore_unset(value, record, written)
-    restored: T = restore_zones(value, written, record.read_zones(written))
+    if not (marks := record.read_marks(written)):
+        return value
+    restore_omitted(value, written, group_omitted(marks))
+    restored: T = restore_zones(value, written, {path: zone for path, zone in marks.items() if not is_omitted(path)})
     return restored
 
 
-def encode_with_details(codec: TypeCodec, value: object) -> tuple[str, str | None]:
-    """Return the JSON text of a result or a message, and its details if it has any."""
-    written, text = codec.encode(value)
-    record = build_record(codec, value, written, text)
-    return text, None if record is None else f"{_sign(record, written)}.{record}"
+class WithoutDefaults:
+    """A value's JSON without its unset fields, for a model whose validators reject its own defaults.
+
+    Pydantic doesn't validate a default, so a validator need not accept one. But a default that
+    is generated, or that selects a member of a union, must stay in the JSON unless it is empty.
+    """
+
+    def __init__(self, record: UnsetFields, schema: Any) -> None:
+        value = orjson.loads(record.payload_json)
+        objects = dict(walk_objects(value))
+        needed = _find_needed_defaults(schema)
+        self._removed: dict[tuple[Path, str], object] = {}
+        for path, names in record.read_names(value).items():
+            for name in names:
+                member = objects[path][name]
+                if not member or not (name in needed or isinstance(member, dict | list)):
+                    self._removed[path, name] = objects[path].pop(name)
+        self.text = orjson.dumps(value)
+
+    def is_completed_by(self, written: Any) -> bool:
+        """Return `True` if the validated value, given as JSON, has the removed values as its defaults."""
+        objects = dict(walk_objects(written))
+        # The reader's model may no longer have the field.
+        return all(objects.get(path, {}).get(name, value) == value for (path, name), value in self._removed.items())
 
 
-def read_details(details: object, text: str | None) -> UnsetFields | None:
-    """Return the record in stored details, unless they are corrupt, encrypted, or for another value."""
-    if not isinstance(details, str) or text is None:
-        return None
-    checksum, _, record = details.partition(".")
-    return UnsetFields.bind(record, text) if checksum == _sign(record, orjson.loads(text)) else None
-
-
-def restore_details(value: T, text: str | None, details: str | None) -> T:
-    """Return a result or a message that has just been decoded from `text`, as it was sent."""
-    record = read_details(details, text)
-    return value if record is None else apply_record(value, record)
-
-
-def _sign(record: str, written: Any) -> str:
-    return f"{compute_checksum([record, written]):08x}"
+def _find_needed_defaults(schema: Any) -> set[str]:
+    names: set[str] = set()
+    for node in walk_schema(schema):
+        if isinstance(node.get("discriminator"), str):
+            names.add(node["discriminator"])
+        for name, field in node["fields"].items() if node["type"] == "model-fields" else ():
+            if "default_factory" in field["schema"] or field["schema"].get("schema", {}).get("type") == "literal":
+                names.add(name)
+    return names

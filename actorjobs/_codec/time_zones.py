@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, MutableMapping
 from contextlib import suppress
 from dataclasses import is_dataclass
-from datetime import datetime, time
+from datetime import datetime, time, timedelta, timezone
 from itertools import chain
 from typing import Any, Final, TypeAlias
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -17,7 +17,7 @@ from pydantic_core import TzInfo
 
 from actorjobs._codec.fields_set import pair_items
 from actorjobs._codec.invalid_values import SCALARS
-from actorjobs._model.zone_names import AS_KEY, Path, ZonesByPath
+from actorjobs._model.marks import AS_KEY, Marks, Path
 
 logger = logging.getLogger("actorjobs.runtime")
 
@@ -39,7 +39,7 @@ def find_zones(value: object, written: object) -> dict[Path, str]:
     return zones
 
 
-def restore_zones(value: Any, written: object, zones: ZonesByPath) -> Any:
+def restore_zones(value: Any, written: object, zones: Marks) -> Any:
     """Return a value that has just been decoded from `written`, with its zones. It may be changed in place."""
     if not zones:
         return value
@@ -49,10 +49,14 @@ def restore_zones(value: Any, written: object, zones: ZonesByPath) -> Any:
         zone = loaded[zones[path]] if path in zones else None
         if zone is None:
             return moment
-        if isinstance(moment, time):  # It has no date, and so it was written without an offset.
-            return moment.replace(tzinfo=moment.tzinfo or zone)
-        # Pydantic parses an offset as `TzInfo`. Any other zone, or none, is the choice of a validator.
-        return _move_to_zone(moment, zone) if isinstance(moment.tzinfo, TzInfo) else moment
+        if isinstance(moment, time):  # It has no date, so it was written with an offset only if that never changes.
+            return moment.replace(tzinfo=zone) if moment.utcoffset() in {None, zone.utcoffset(None)} else moment
+        # Pydantic parses an offset as `TzInfo`, and `fromisoformat` as `timezone`. A validator that
+        # converts the time also returns a `timezone`, but then the offset differs from the zone's.
+        if not isinstance(moment.tzinfo, TzInfo | timezone):
+            return moment
+        moved = _move_to_zone(moment, zone)
+        return moved if isinstance(moment.tzinfo, TzInfo) or moved.utcoffset() == moment.utcoffset() else moment
 
     return _convert_datetimes(value, written, (), restore)
 
@@ -74,7 +78,7 @@ def _move_to_zone(moment: datetime, zone: ZoneInfo) -> datetime:
     # Unlike `astimezone`, this keeps a wall time that a clock change skips.
     for fold in (0, 1):
         moved = moment.replace(tzinfo=zone, fold=fold)
-        if moved.utcoffset() == moment.utcoffset():
+        if abs(moved - moment) < timedelta(minutes=1):  # Pydantic rounds an offset to minutes.
             return moved
     with suppress(OverflowError):
         return moment.astimezone(zone)  # The sender had other rules for the zone, or its serializer wrote UTC.

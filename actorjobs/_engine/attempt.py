@@ -242,7 +242,6 @@ class RunningAttempt:
             timeout=self.recorded_timeout,
             suspension=result.suspension,
             result=result.value,
-            result_details=result.details,
             error=result.error,
             is_transient=result.is_transient,
             actor=self.slot.name,

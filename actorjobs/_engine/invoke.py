@@ -54,13 +54,7 @@ class InProcessRunner:
         self, attempt: RunningAttempt, definition: Definition, payloads: list[Any] | None = None
     ) -> Coroutine[Any, Any, CallResult]:
         claim = attempt.claim
-        decode = partial(
-            definition.decode_payload,
-            claim.payload,
-            claim.constructor_args,
-            version=claim.version,
-            unset_fields=claim.unset_fields,
-        )
+        decode = partial(definition.decode_payload, claim.payload, claim.constructor_args, version=claim.version)
         bound = decode() if payloads is None else payloads
         return handle(
             definition,

@@ -15,5 +15,5 @@ def build_output_redactor(claim: Claim) -> Redactor:
     """Return a redactor for an error from which the executor has removed the secret fields."""
     contents: list[Any] = []
     with suppress(PayloadInvalid):  # The attempt itself reports this error.
-        contents = [codec.decode(text) for text in (claim.payload, claim.constructor_args) if text]
+        contents = [codec.decode(text) for text in (claim.payload.text, claim.constructor_args) if text]
     return Redactor(frozenset(), inferred=Redactor(frozenset(), *contents).inferred)

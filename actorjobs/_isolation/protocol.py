@@ -14,6 +14,7 @@ from actorjobs._isolation.bootstrap import exception_paths
 from actorjobs._isolation.messages import Message, ProtocolError, from_json
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.handler.context import get_internals
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.lifecycle import AttemptResult, Pause, Suspension
 from actorjobs._model.retry import Retry, override_retry
 from actorjobs._model.run import Outcome
@@ -70,8 +71,7 @@ def encode_result_message(result: AttemptResult) -> Message:
         "delay": result.delay,
         "permanent": result.permanent,
         "error": None if result.error is None else codec.encode_error(result.error),
-        "value": result.value,
-        "details": result.details,
+        "value": result.value and asdict(result.value),
         "counts": result.counts,
         "is_exhausted": result.is_exhausted,
         "is_transient": result.is_transient,
@@ -97,12 +97,11 @@ def decode_result_message(message: Message) -> AttemptResult:
         outcome = Outcome(message["outcome"])
         delay = float(message["delay"])
         error = message["error"]
-        value = message["value"]
-        details = message["details"]
+        value = None if message["value"] is None else from_json(Encoded, message["value"])
         permanent = message["permanent"] is True
         if outcome in (Outcome.RUNNING, Outcome.LOST):
             raise ValueError
-        if not 0 <= delay < math.inf or not isinstance(value, str | None) or not isinstance(details, str | None):
+        if not 0 <= delay < math.inf:
             raise ValueError
         return AttemptResult(
             outcome=outcome,
@@ -110,7 +109,6 @@ def decode_result_message(message: Message) -> AttemptResult:
             permanent=permanent,
             error=None if error is None else codec.decode_error(error),
             value=value if outcome is Outcome.SUCCEEDED else None,
-            details=details,
             counts=message["counts"] is True,
             is_exhausted=message["is_exhausted"] is True,
             is_transient=message["is_transient"] is True,

@@ -10,13 +10,12 @@ from typing import Any, TypeVar, overload
 
 from pydantic import BaseModel
 
-from actorjobs._codec import encode
 from actorjobs._codec.encryption import missing_key_error
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, JobClass
 from actorjobs._jobs.dispatch.routing import find_dispatcher
 from actorjobs._jobs.handler.context import current_context
 from actorjobs._jobs.payloads import ParametersPayload
-from actorjobs._model.run import RAW_VERSION, Run
+from actorjobs._model.run import RAW_VERSION, Run, get_payload
 from actorjobs._support.framework_hooks import find_definition
 from actorjobs.errors import InvalidOption, describe
 
@@ -98,11 +97,9 @@ class Failure(BaseModel, frozen=True):
             )
         if run.missing_key is not None:
             raise missing_key_error(run.missing_key)
-        stored = encode(run.payload, limit=definition.max_size)
-        payload = definition.decode_payload(stored, version=run.version, unset_fields=run.unset_fields)
+        payload = definition.decode_payload(get_payload(run), version=run.version)
         if isinstance(definition.payload, ParametersPayload):  # The stored arguments may omit defaults.
-            complete = definition.payload.encode_fields(payload)
-            return definition.decode_payload(complete.text, unset_fields=complete.unset_fields)
+            return definition.decode_payload(definition.payload.encode_fields(payload))
         return payload
 
     @overload

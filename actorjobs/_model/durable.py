@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol
 import orjson
 
 from actorjobs._model.batch_key import BatchKey
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.lifecycle import is_result_rejected
 from actorjobs._model.run import NIL_ID, ErrorInfo, RunState, describe_state, is_run_id
 from actorjobs._support.validation import normalize_name, normalize_tenant, set_fields
@@ -114,7 +115,6 @@ class Entry(NamedTuple):
     seq: int = 0
     branch: str = ""
     failures: int = 0
-    result: str | None = None
     error: str | None = None
     checkpoint: str | None = None
     hidden_fields: str | None = None
@@ -125,8 +125,7 @@ class Entry(NamedTuple):
     role: str | None = None
     is_shielded: bool | None = None
     """`True` if a failed try was of a shielded step, which a cancellation would repeat instead of interrupting."""
-    result_details: str | None = None
-    """The unset fields and time zones of `result`."""
+    result: Encoded | None = None
 
     @property
     def is_compensation(self) -> bool:
@@ -418,16 +417,9 @@ def step_digest(idempotency_key: str, step: str) -> str:
 
 
 def with_outcome(
-    entry: Entry,
-    *,
-    run_id: str,
-    state: str,
-    reason: str | None,
-    result: str | None,
-    details: str | None,
-    cause: str | None,
+    entry: Entry, *, run_id: str, state: str, reason: str | None, result: Encoded, cause: str | None
 ) -> Entry:
-    """Complete a wait with the outcome of a finished run, whose `result` is encoded."""
+    """Complete a wait with the outcome of a finished run."""
     entry = entry._replace(other_run=run_id if is_run_id(run_id) else NIL_ID)
     if state != RunState.SUCCEEDED:
         message = f"Run {run_id} {describe_state(state)}" + (f": {cause}" if cause else ".")
@@ -436,5 +428,5 @@ def with_outcome(
         message = f"Run {run_id} succeeded, but its result could not be stored. See its error."
         error = {"name": "ResultInvalid", "message": message}
     else:
-        return entry._replace(state=StepState.DONE.value, result=result or "null", result_details=details)
+        return entry._replace(state=StepState.DONE.value, result=result)
     return entry._replace(state=StepState.FAILED.value, error=orjson.dumps(error | {"state": state}).decode())

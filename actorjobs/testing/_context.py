@@ -13,7 +13,6 @@ from typing import Any, TypedDict, TypeVar, overload
 from typing_extensions import Unpack
 
 from actorjobs import _codec as codec
-from actorjobs._codec.details import encode_with_details
 from actorjobs._jobs.actor import Actor
 from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.request import DispatchRequest, RunHandle
@@ -22,6 +21,7 @@ from actorjobs._jobs.durable.context import DurableContext, attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
 from actorjobs._jobs.handler.context import ActorT, C, ContextInternals, Signal
 from actorjobs._model.durable import StepState
+from actorjobs._model.encoded import NULL
 from actorjobs._model.retry import Retry
 from actorjobs._model.run import CancelReason, Envelope, RunState, new_id, new_traceparent
 from actorjobs._model.streams import StreamEntry
@@ -172,7 +172,7 @@ class FakeContext(DurableContext[C]):
     def steps_done(self) -> Mapping[str, Any]:
         """The JSON result of each step, sleep, and wait that has returned, by name."""
         entries = self._journal.entries.values()
-        return {entry.name: codec.decode(entry.result or "null") for entry in entries if entry.state == StepState.DONE}
+        return {entry.name: (entry.result or NULL).value for entry in entries if entry.state == StepState.DONE}
 
     def cancel(self) -> None:
         """Cancel the run, so that each branch of a durable handler gets `RunCanceled`.
@@ -185,9 +185,9 @@ class FakeContext(DurableContext[C]):
         handle = await request.send(self._recorder)
         if not handle.existing:
             for result in islice(self._results.get(request.envelope.job, iter(())), 1):
-                text, details = encode_with_details(result_codec(result.__class__).with_limit(codec.MAX_SIZE), result)
+                encoded = result_codec(result.__class__).with_limit(codec.MAX_SIZE).encode_result(result)
                 run = self._recorder._runs[handle.id]
-                run.enter(RunState.SUCCEEDED, "succeeded", result=codec.decode(text), result_details=details)
+                run.enter(RunState.SUCCEEDED, "succeeded", result=encoded.value, result_details=encoded.details)
         return handle
 
 

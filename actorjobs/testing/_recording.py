@@ -12,7 +12,6 @@ from typing import Any, cast
 from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
-from actorjobs._codec import decode
 from actorjobs._codec.iterables import ConsumedIterator, materialize
 from actorjobs._codec.sets import sort_sets
 from actorjobs._jobs.declare.discovery import get_definition
@@ -188,8 +187,7 @@ def _serialize(job: Any, payload: Any) -> list[Any]:
         if isinstance(schema, ParametersPayload):
             if issubclass(payload.__class__, dict):
                 forms.append(schema.partial.defaults(schema.fields) | forms[0])
-            [(text, _)] = schema.bind_many([payload])
-            forms.append(decode(text))
+            forms += (encoded.value for encoded in schema.bind_many([payload]))
         elif not isinstance(payload, BaseModel):
             forms.append(schema.encode(written).value)
     return forms

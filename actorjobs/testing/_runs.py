@@ -33,6 +33,8 @@ from actorjobs._model.run import (
     Run,
     RunState,
     describe_state,
+    get_payload,
+    get_result,
     progress_report,
 )
 from actorjobs._model.streams import StreamEntry, parse_after, without_retracted
@@ -131,12 +133,11 @@ class MemoryRun:
         self.attempts.append(attempt)
 
     def unblock(self, dependencies: Sequence[Run]) -> None:
-        payload = encode(self.run.payload)
-        unset = self.run.unset_fields
+        payload = get_payload(self.run)
         for after, run in zip(self.envelope.after, dependencies, strict=True):
             if after.input_fields is not None:
-                payload, unset = merge_input(payload, unset, after.input_fields, encode(run.result), run.result_details)
-        self.update(payload=decode(payload), unset_fields=unset)
+                payload = merge_input(payload, after.input_fields, get_result(run))
+        self.update(**payload.to_fields())
         self.update(state=RunState.QUEUED, available_at=datetime.now(UTC))
         if len(self.history) == 1:  # A store records the acceptance only along with the next event.
             self.history[0] = replace(self.history[0], state=RunState.QUEUED)

@@ -11,7 +11,6 @@ import pytest
 from pydantic import BaseModel, ConfigDict, Field, RootModel, create_model
 from typing_extensions import TypedDict
 
-from actorjobs._codec.details import apply_record
 from actorjobs._jobs.payloads import ModelPayload
 
 
@@ -57,11 +56,8 @@ NULL = Patch(id=2, email=None)
 def send(model: type[BaseModel], value: object) -> Any:
     schema = ModelPayload(model)
     encoded = schema.encode(value)
-    assert schema.encode_many([value])[0][1] == encoded.unset_fields
-    received = schema.codec.decode(encoded.text)
-    if encoded.unset_fields is not None:
-        apply_record(received, encoded.unset_fields)
-    return received
+    assert schema.encode_many([value])[0].details == encoded.details
+    return schema.codec.decode(encoded)
 
 
 @pytest.mark.parametrize(
@@ -108,7 +104,7 @@ def test_model_in_raw_data_keeps_its_set_fields() -> None:
 
 
 def test_type_without_defaults_is_not_inspected() -> None:
-    assert not ModelPayload(create_model("Plain", id=(int, ...))).codec.has_model_defaults
+    assert not ModelPayload(create_model("Plain", id=(int, ...))).codec._has_model_defaults
 
 
 def test_set_of_items_that_only_the_schema_can_serialize() -> None:
@@ -118,4 +114,4 @@ def test_set_of_items_that_only_the_schema_can_serialize() -> None:
         note: str = ""
 
     encoded = ModelPayload(Blobs).encode(Blobs(items={(1, b"\xff")}))
-    assert encoded.unset_fields.read_names(encoded.value) == {(): {"note"}}
+    assert encoded.read_record().read_names(encoded.value) == {(): {"note"}}

@@ -69,8 +69,8 @@ def test_iterable_arrives_as_a_list_on_every_dispatch(shape: str) -> None:
     codec = TypeCodec(annotation, what="payload")
     for ids in ([1, 2], (1, 2), {1, 2}, iter([1, 2]), range(1, 3), {1: 0, 2: 0}.keys()):
         value = codec.conform(build(ids))
-        for text in (*codec.encode_many([value, value]), codec.encode_text(value)):
-            assert read(codec.decode(text)) == [1, 2]
+        for text in (*(payload.text for payload in codec.encode_many([value, value])), codec.encode_text(value)):
+            assert read(codec.validate_json(text)) == [1, 2]
 
 
 @pytest.mark.parametrize("union", [Iterable[int] | Iterable[str], list[int] | list[str], set[int] | list[str] | None])

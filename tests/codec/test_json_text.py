@@ -352,7 +352,7 @@ def test_batch_is_encoded_like_its_values() -> None:
         def dollars(self) -> float:
             return self.cents / 100
 
-    assert TypeCodec(Price, what="payload").encode_many([Price(cents=1)]) == ['{"cents":1}']
+    assert TypeCodec(Price, what="payload").encode_many([Price(cents=1)])[0].text == '{"cents":1}'
 
 
 def test_schema_error_without_a_message_is_named() -> None:

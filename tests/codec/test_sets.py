@@ -42,7 +42,7 @@ def test_only_declared_sets_are_sorted(annotation: Any, value: Any, text: str) -
     codec = TypeCodec(annotation, what="payload")
     value = codec.conform(value)
     assert codec.encode_text(value) == text
-    assert codec.encode_many([value]) == [text]
+    assert [payload.text for payload in codec.encode_many([value])] == [text]
 
 
 def test_default_matches_its_stored_form() -> None:

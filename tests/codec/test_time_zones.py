@@ -12,11 +12,12 @@ from zoneinfo import ZoneInfo
 
 import orjson
 import pytest
-from pydantic import AfterValidator, AwareDatetime, BaseModel, ConfigDict, PlainSerializer, RootModel
+from pydantic import AfterValidator, AwareDatetime, BaseModel, ConfigDict, PlainSerializer, PlainValidator, RootModel
 
 from actorjobs._codec import TypeCodec
-from actorjobs._codec.details import apply_record, encode_with_details, restore_details
-from actorjobs._model.unset_fields import UnsetFields, carry_unset, convert_zones
+from actorjobs._codec.details import apply_record
+from actorjobs._model.encoded import Encoded
+from actorjobs._model.unset_fields import UnsetFields, carry_unset, convert_marks
 
 BERLIN = ZoneInfo("Europe/Berlin")
 AT = datetime(2027, 3, 27, 9, tzinfo=BERLIN)
@@ -47,14 +48,14 @@ class Span(NamedTuple):
 
 
 def send(annotation: Any, value: object, received_as: Any = None) -> Any:
-    text, details = encode_with_details(TypeCodec(annotation, what="result"), value)
-    return restore_details(TypeCodec(received_as or annotation, what="result").decode(text), text, details)
+    stored = TypeCodec(annotation, what="result").encode_result(value)
+    return TypeCodec(received_as or annotation, what="result").decode(stored)
 
 
 def build_record(zone: str = "Europe/Berlin") -> UnsetFields:
     payload = orjson.loads(TEXT)
     bitmap = UnsetFields.from_names({(): {"note"}}, payload, TEXT)
-    record = UnsetFields.add_zones(bitmap, {("at",): zone}, payload, TEXT)
+    record = UnsetFields.add_marks(bitmap, {("at",): zone}, payload, TEXT)
     assert record is not None
     return record
 
@@ -77,6 +78,9 @@ def build_record(zone: str = "Europe/Berlin") -> UnsetFields:
         (dict[datetime, Event], {LATER: Event(at=AT), AT: Event(at=LATER)}),
         (RootModel[list[datetime]], RootModel[list[datetime]]([AT])),
         (time, time(9, tzinfo=BERLIN)),
+        (time, time(9, tzinfo=ZoneInfo("UTC"))),
+        (datetime, datetime(1890, 1, 1, tzinfo=BERLIN)),
+        (Annotated[datetime, PlainValidator(datetime.fromisoformat)], AT),
         (Slot, Slot(AT)),
         (Span, Span(AT, LATER)),
     ],
@@ -104,14 +108,14 @@ def test_unknown_zone_leaves_the_offset(zone: str, caplog: pytest.LogCaptureFixt
 @pytest.mark.parametrize("raw", [b"", b"7", b"[1,2]", b'[1,{"a":[[]]}]', b'[1,["a"]]', b'[1,{"a":[99]}]'])
 def test_malformed_zones_are_ignored(raw: bytes) -> None:
     for text in (raw.decode(), b64encode(zlib.compress(raw)).decode()):
-        record = UnsetFields.bind(convert_zones(build_record(), lambda _, text=text: text), TEXT)
+        record = UnsetFields.bind(convert_marks(build_record(), lambda _, text=text: text), TEXT)
         event = apply_record(Event.model_validate_json(TEXT), record)
         assert (isinstance(event.at.tzinfo, ZoneInfo), event.model_fields_set) == (False, {"at"})
 
 
 @pytest.mark.parametrize("details", ["", "x", "00000000.QA==", '{"$encrypted": "AAAA"}'])
 def test_malformed_details_are_ignored(details: str) -> None:
-    assert restore_details(Event.model_validate_json(TEXT), TEXT, details).model_fields_set == {"at", "note"}
+    assert TypeCodec(Event, what="result").decode(Encoded(TEXT, details)).model_fields_set == {"at", "note"}
 
 
 def test_only_an_unchanged_datetime_keeps_its_zone() -> None:
@@ -120,8 +124,8 @@ def test_only_an_unchanged_datetime_keeps_its_zone() -> None:
     for text, zones in ((extended, {("at",): "Europe/Berlin"}), (moved, {})):
         record = carry_unset(build_record(), TEXT, text)
         assert record is not None
-        assert record.read_zones(orjson.loads(text)) == zones
-    assert UnsetFields.bind(str(build_record()), moved).read_zones(orjson.loads(moved)) == {}
+        assert record.read_marks(orjson.loads(text)) == zones
+    assert UnsetFields.bind(str(build_record()), moved).read_marks(orjson.loads(moved)) == {}
 
 
 def test_reader_that_knows_no_zones_finds_the_bitmap() -> None:

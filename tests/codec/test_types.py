@@ -45,7 +45,7 @@ def make_codec(annotation: Any) -> TypeCodec:
 
 def round_trip(annotation: Any, value: Any) -> Any:
     codec = make_codec(annotation)
-    return codec.decode(codec.encode(value)[1])
+    return codec.validate_json(codec.encode(value)[1])
 
 
 def error_message(action: Any, error: type[Exception] = PayloadInvalid) -> str:
@@ -289,7 +289,9 @@ def test_validator_and_serializer_exceptions_are_wrapped() -> None:
     wrong = Raising.model_construct(serializer="", validator=SECRET)
     assert error_message(lambda: make_codec(Raising).encode(wrong)) == "A validator for payload raised LookupError."
     text = f'{{"validator": "{SECRET}"}}'
-    assert error_message(lambda: make_codec(Raising).decode(text)) == "A validator for payload raised LookupError."
+    assert (
+        error_message(lambda: make_codec(Raising).validate_json(text)) == "A validator for payload raised LookupError."
+    )
     message = error_message(lambda: make_codec(Raising).encode(Raising(serializer=SECRET)))
     assert message.startswith("payload cannot be serialized as JSON")
 
@@ -299,7 +301,7 @@ def test_validator_and_serializer_exceptions_are_wrapped() -> None:
     ["", "{", "[]", "null", '"x"', "5", "{}", '{"count": null}', '{"count": "x"}', '{"count": 1, "item": 5}', "\ud800"],
 )
 def test_rejects_invalid_stored_text(text: str) -> None:
-    error_message(lambda: make_codec(Counted).decode(text))
+    error_message(lambda: make_codec(Counted).validate_json(text))
 
 
 def test_at_most_five_validation_errors_are_listed() -> None:
@@ -312,7 +314,7 @@ def test_at_most_five_validation_errors_are_listed() -> None:
         f: int
         g: int
 
-    message = error_message(lambda: make_codec(Many).decode("{}"))
+    message = error_message(lambda: make_codec(Many).validate_json("{}"))
     assert message.count("Field required") == 5
     assert message.endswith("; and 2 more")
 
@@ -567,5 +569,5 @@ def test_caller_chooses_the_limit_and_error_class() -> None:
     with pytest.raises(ResultInvalid, match="Expected result to be at most 10 bytes as JSON, got 12"):
         codec.encode("0123456789")
     with pytest.raises(ResultInvalid, match="result: Input should be a valid string"):
-        codec.decode("5")
+        codec.validate_json("5")
     assert LIMITS.result == 256 * 1024

@@ -17,13 +17,14 @@ from actorjobs._engine.occupant import SlotLoan
 from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.handler.context import Signal
 from actorjobs._model.claims import Settlement
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.lifecycle import AttemptResult, Suspension, decide
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome, new_traceparent
 from tests.store.conformance.support import JOB, row_to_claim
 from tests.support.engine import Engine, RecordingSupervisor, new_context
 
 SUCCESS = AttemptResult(outcome=Outcome.SUCCEEDED)
-CONFIRMED = AttemptResult(outcome=Outcome.SUCCEEDED, value='"confirmed"')
+CONFIRMED = AttemptResult(outcome=Outcome.SUCCEEDED, value=Encoded('"confirmed"'))
 
 current_span = ContextVar("current_span", default="none")
 
@@ -180,7 +181,7 @@ async def test_child_process_restarts_the_start_time_and_the_timeout(engine: Eng
 async def test_settlement_records_the_final_result_with_the_current_counters(engine: Engine) -> None:
     async def work() -> CallResult:
         engine.clock.skip(3)
-        return AttemptResult(outcome=Outcome.SUCCEEDED, value=current_span.get())
+        return AttemptResult(outcome=Outcome.SUCCEEDED, value=Encoded(current_span.get()))
 
     async def fail_pending_write(result: AttemptResult) -> AttemptResult:
         return replace(failure, value=result.value)
@@ -204,7 +205,7 @@ async def test_settlement_records_the_final_result_with_the_current_counters(eng
         decision=decide(attempt.counters, failure),
         timeout=60,
         suspension=Suspension(),
-        result="span",
+        result=Encoded("span"),
         error=failure.error,
         actor="actor",
         started_after=2,

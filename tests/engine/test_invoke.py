@@ -18,6 +18,7 @@ from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.dispatch.routing import find_override
 from actorjobs._jobs.middleware import CallNext, Hooks, Middleware
 from actorjobs._jobs.registry import Registry
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import Outcome
 from actorjobs._support import framework_hooks
@@ -41,7 +42,7 @@ async def call(
 
 
 def success(value: str | None) -> AttemptResult:
-    return AttemptResult(outcome=Outcome.SUCCEEDED, value=value)
+    return AttemptResult(outcome=Outcome.SUCCEEDED, value=None if value is None else Encoded(value))
 
 
 async def returns_anything() -> Any: ...
@@ -59,7 +60,7 @@ async def test_first_middleware_is_the_outermost() -> None:
     await engine.enqueue("a")
     await engine.end("a", "handler")
     await engine.close()
-    assert engine.settlements[0].result == '"first(second(handler))"'
+    assert engine.settlements[0].result == Encoded('"first(second(handler))"')
 
 
 @pytest.mark.parametrize("kind", ["limiter", "executor"])

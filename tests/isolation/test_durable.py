@@ -14,6 +14,7 @@ from actorjobs._jobs.durable.backend import Expiry
 from actorjobs._jobs.durable.values import describe_failure, encode_failure
 from actorjobs._jobs.handler.context import Signal
 from actorjobs._model.durable import Entry, Wait, WaitResult
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
 from actorjobs.errors import InvalidOption, ProcessDied, StoreUnavailable
@@ -56,7 +57,7 @@ async def test_writes_reach_the_store_and_the_worker_can_redact_them() -> None:
     worker = Attempt(messages={"m": [1]})
     child = Pipe(worker).child
     step, wait = build_done("a", 1), Wait(Entry("wait", "wait"), ("m",), (), True, False, True)
-    received = wait.entry._replace(state="done", source="m", result="1")
+    received = wait.entry._replace(state="done", source="m", result=Encoded("1"))
     assert await child.save(step)
     assert await child.wait(wait) == WaitResult(received)
     assert worker.entries == worker.journal.entries == {"a": step, "wait": received}

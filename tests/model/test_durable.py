@@ -30,6 +30,7 @@ from actorjobs._model.durable import (
     with_outcome,
     without_forks,
 )
+from actorjobs._model.encoded import NULL, Encoded
 from actorjobs._model.run import NIL_ID
 from actorjobs.errors import InvalidOption
 from tests.model.support import RUN_ID
@@ -42,7 +43,7 @@ def entry_at(seq: int, branch: str = "") -> Entry:
 
 
 def complete_wait(state: str, **fields: Any) -> Entry:
-    defaults: dict[str, Any] = {"run_id": RUN_ID, "reason": None, "result": None, "details": None, "cause": None}
+    defaults: dict[str, Any] = {"run_id": RUN_ID, "reason": None, "result": NULL, "cause": None}
     return with_outcome(WAIT, state=state, **defaults | fields)
 
 
@@ -178,9 +179,9 @@ def test_step_digest_is_stable() -> None:
     assert step_digest("order-1", "charge") == "9b0733059d0d3f88e08149e1"
 
 
-@pytest.mark.parametrize(("result", "expected"), [('{"a":1}', '{"a":1}'), (None, "null")])
-def test_wait_receives_the_result_of_a_succeeded_run(result: str | None, expected: str) -> None:
-    assert complete_wait("succeeded", result=result) == WAIT._replace(state="done", result=expected, other_run=RUN_ID)
+def test_wait_receives_the_result_of_a_succeeded_run() -> None:
+    result = Encoded('{"a":1}', "details")
+    assert complete_wait("succeeded", result=result) == WAIT._replace(state="done", result=result, other_run=RUN_ID)
 
 
 @pytest.mark.parametrize(
@@ -192,7 +193,7 @@ def test_wait_receives_the_result_of_a_succeeded_run(result: str | None, expecte
     ],
 )
 def test_wait_fails_if_the_run_has_no_result(state: str, cause: str | None, name: str, message: str) -> None:
-    entry = complete_wait(state, cause=cause, reason="result rejected", result="1")
+    entry = complete_wait(state, cause=cause, reason="result rejected", result=Encoded("1"))
     assert (entry.state, entry.result, entry.other_run) == ("failed", None, RUN_ID)
     assert json.loads(entry.error or "") == {"name": name, "message": f"Run {RUN_ID} {message}", "state": state}
 

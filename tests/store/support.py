@@ -11,6 +11,7 @@ from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._jobs.definition import Definition
 from actorjobs._model.claims import Claim
 from actorjobs._model.durable import Entry
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.run import Outcome, RunState
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.cipher import Cipher
@@ -59,9 +60,11 @@ async def read_last_event(store: Store, run_id: str) -> tuple[str, RunState, dic
     return entry.event, entry.state, dict(entry.detail)
 
 
-async def record_step(store: Store, claim: Claim, name: str = "charge", kind: str = "step", **fields: Any) -> None:
+async def record_step(
+    store: Store, claim: Claim, name: str = "charge", kind: str = "step", result: str | None = None, **fields: Any
+) -> None:
     """Add an entry to the journal of a running run. It is done unless `state` is passed."""
-    entry = Entry(name, kind, **{"state": "done", **fields})
+    entry = Entry(name, kind, result=result and Encoded(result), **{"state": "done", **fields})
     assert list(await store.journal.save([(claim.fence, entry)])) == [True]
 
 

@@ -17,6 +17,7 @@ import pytest
 from sqlalchemy import Column, Connection, Table, insert, select, update
 
 from actorjobs._model.durable import Entry, RunKey
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.run import After, RunState, new_id
 from actorjobs._store.durable.inbox import Message
 from actorjobs._store.records import UnblockResult
@@ -49,7 +50,9 @@ async def populate(store: Store) -> None:
     keyed = envelope(idempotency_key="key")
     for key, expires_in in (("key", timedelta(days=36500).total_seconds()), ("unused", 1)):
         address = RunKey(job=keyed.job, key=key)
-        await store.inbox.send([Message(id=new_id(), recipient=address, name="m", value="1", expires_in=expires_in)])
+        await store.inbox.send(
+            [Message(id=new_id(), recipient=address, name="m", value=Encoded("1"), expires_in=expires_in)]
+        )
     await insert_runs(store, envelope(), envelope(expires_in=1), keyed, envelope(tenant="acme"))
     await insert_runs(store, *(envelope(after=[After(id=run_id)]) for run_id in in_state.values()))
     for is_sealed in (False, True):

@@ -9,9 +9,10 @@ import pytest
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs._codec import encode
 from actorjobs._jobs.declare.discovery import get_definition
+from actorjobs._model.run import get_payload
 from actorjobs.web import Dashboard, User
+from tests.features.payloads.test_patch_models import PATCH, echo
 from tests.web.conftest import SECRET, Order, Shop, make_browser, order
 from tests.web.form_reader import FormReader
 
@@ -30,7 +31,7 @@ FORM: dict[str, Any] = {
 
 async def read_set_fields(shop: Shop, run_id: str) -> set[str]:
     run = await shop.runtime.runs.get(run_id)
-    payload: Order = get_definition(order).decode_payload(encode(run.payload), unset_fields=run.unset_fields)
+    payload: Order = get_definition(order).decode_payload(get_payload(run))
     return payload.model_fields_set
 
 
@@ -84,7 +85,7 @@ async def greet(name: str, greeting: str = "Hello", times: int = 2) -> str:
 
 @pytest.fixture
 async def users(runs_url: str) -> AsyncGenerator[Shop]:
-    async with aj.Runtime(store=runs_url, jobs=[update, greet]) as runtime:
+    async with aj.Runtime(store=runs_url, jobs=[update, greet, echo]) as runtime:
         yield Shop(runtime, make_browser(Dashboard(runtime, authorize=lambda _: User(name="ann", role="operator"))))
 
 
@@ -106,6 +107,13 @@ async def test_dispatch_form_leaves_untouched_defaults_unset(users: Shop) -> Non
     assert await fill_in(users, "/jobs/users:update", id="1") == {"id": 1}
     changed = await fill_in(users, "/jobs/users:update", id="1", role="", active="false")
     assert changed == {"id": 1, "role": None, "active": False}
+
+
+async def test_forms_accept_a_model_whose_validator_rejects_its_default(users: Shop) -> None:
+    assert await fill_in(users, "/jobs/patch:echo", id="1") == {"id": 1, "email": None}
+    run = await echo.dispatch(PATCH)
+    await run.result(60)
+    assert await fill_in(users, f"/runs/{run.id}/edit?again=true", id="8") == {"id": 8, "email": None}
 
 
 async def test_dispatch_form_applies_parameter_defaults(users: Shop) -> None:

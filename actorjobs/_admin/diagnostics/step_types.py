@@ -11,10 +11,11 @@ from glob import escape
 from typing import Any, TypeAlias
 
 from actorjobs._admin.diagnostics.handler_source import Source, read_handler
-from actorjobs._codec import TypeCodec, encode
+from actorjobs._codec import TypeCodec
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.durable.values import message_codec, return_codec, type_codec
 from actorjobs._model.durable import StepKind, StepRecord, StepState
+from actorjobs._model.encoded import Encoded
 from actorjobs.errors import ResultInvalid
 
 _Codecs: TypeAlias = "defaultdict[str, list[TypeCodec | None]]"
@@ -52,7 +53,7 @@ class StepTypes:
         parts = step.name.split("/")
         return _look_up(self._steps, ["/".join(parts[start:]) for start in range(len(parts))])
 
-    def find_incompatibility(self, step: StepRecord) -> str | None:
+    def find_incompatibility(self, step: StepRecord, result: Encoded) -> str | None:
         """Return the reason that the handler cannot decode a record, or `None`.
 
         The reason never includes the record's values.
@@ -60,7 +61,7 @@ class StepTypes:
         reason = None
         for codec in self.find_codecs(step):
             try:
-                codec.decode(encode(step.result))
+                codec.decode(result)
                 return None
             except ResultInvalid as error:
                 reason = f"{step.name}: {error}"

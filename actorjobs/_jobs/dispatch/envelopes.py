@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from typing import Final, cast, overload
 
-from actorjobs import _codec as codec
+from actorjobs._model.encoded import EncodedPayload
 from actorjobs._model.run import Envelope, with_inherited_trace
 from actorjobs._support.validation import check_count
 from actorjobs.errors import InvalidOption
@@ -27,8 +27,8 @@ class Envelopes(Sequence[Envelope]):
 
     __slots__ = ("entries", "schema", "shared")
 
-    def __init__(self, shared: Envelope, entries: Sequence[tuple[str, str, str | None, str]], schema: object) -> None:
-        """Store the template and one `(id, payload JSON, unset fields, traceparent)` tuple per run."""
+    def __init__(self, shared: Envelope, entries: Sequence[tuple[str, EncodedPayload, str]], schema: object) -> None:
+        """Store the template and one `(id, payload, traceparent)` tuple per run."""
         self.shared = shared
         self.entries = entries
         self.schema = schema
@@ -45,13 +45,13 @@ class Envelopes(Sequence[Envelope]):
     def __getitem__(self, index: int | slice) -> Envelope | Envelopes:
         if isinstance(index, slice):
             return Envelopes(self.shared, self.entries[index], self.schema)
-        run_id, payload, unset_fields, traceparent = self.entries[index]
-        fields = {"id": run_id, "payload": codec.decode(payload), "unset_fields": unset_fields}
+        run_id, payload, traceparent = self.entries[index]
+        fields = {"id": run_id, **payload.to_fields()}
         return with_inherited_trace(self.shared.model_copy(update=fields), traceparent)
 
     def with_traces(self, shared: Envelope, traceparents: Iterator[str]) -> Envelopes:
         """Return the same runs with another template, and each with the next `traceparent`."""
-        entries = [(run_id, payload, unset, next(traceparents)) for run_id, payload, unset, _ in self.entries]
+        entries = [(run_id, payload, next(traceparents)) for run_id, payload, _ in self.entries]
         return Envelopes(shared, entries, self.schema)
 
 

@@ -11,7 +11,6 @@ from weakref import ref
 import orjson
 
 from actorjobs._codec import LIMITS, TypeCodec
-from actorjobs._codec.details import encode_with_details
 from actorjobs._jobs.options.spec import (
     DEFAULT_PRIORITY,
     DEFAULT_QUEUE,
@@ -19,6 +18,7 @@ from actorjobs._jobs.options.spec import (
 )
 from actorjobs._jobs.options.unique import Unique, check_latest_wins
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import Envelope, Outcome
 from actorjobs._support.validation import set_fields
@@ -113,7 +113,7 @@ class JobSignature:
             value: The handler's return value.
 
         Returns:
-            A success, whose value is JSON text, or `None` if the result is `None`.
+            A success, whose value is encoded, or `None` if the result is `None`.
 
         Raises:
             ResultInvalid: The value does not match the result type or is too large.
@@ -121,10 +121,10 @@ class JobSignature:
         if value is None and self.returns_none:
             return AttemptResult(outcome=Outcome.SUCCEEDED)
         value = self.result.conform(value)
-        if text := self.result.encode_plain(value):
-            return AttemptResult(outcome=Outcome.SUCCEEDED, value=text)
-        text, details = encode_with_details(self.result, value)
-        return AttemptResult(outcome=Outcome.SUCCEEDED, value=text, details=details)
+        text = self.result.encode_plain(value)
+        return AttemptResult(
+            outcome=Outcome.SUCCEEDED, value=Encoded(text) if text else self.result.encode_result(value)
+        )
 
     @property
     def hidden_fields(self) -> frozenset[str]:
@@ -136,16 +136,16 @@ class JobSignature:
         """Whether the result type has fields to redact."""
         return bool(self.result.hidden_fields)
 
-    def decode_result(self, json_value: Any) -> Any:
+    def decode_result(self, result: Encoded) -> Any:
         """Convert a stored result to the result type.
 
         Args:
-            json_value: The result as a JSON value.
+            result: The stored result.
 
         Raises:
             ResultInvalid: The value no longer matches the result type.
         """
-        return None if json_value is None and self.returns_none else self.result.decode(orjson.dumps(json_value))
+        return None if result.text == "null" and self.returns_none else self.result.decode(result)
 
 
 def result_codec(annotation: object, *, allow_untyped: bool = True) -> TypeCodec:

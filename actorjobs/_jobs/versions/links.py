@@ -7,11 +7,11 @@ from typing import Any, TypeVar, cast
 
 import orjson
 
-from actorjobs._codec.details import read_details
+from actorjobs._model.encoded import Encoded, EncodedPayload
 from actorjobs._model.json_types import Vacancy, list_value_types
+from actorjobs._model.marks import Marks, Path, group_omitted
 from actorjobs._model.run import InputField
-from actorjobs._model.unset_fields import UnsetFields, carry_unset
-from actorjobs._model.zone_names import Path
+from actorjobs._model.unset_fields import NamesByPath, UnsetFields
 
 T = TypeVar("T")
 
@@ -45,37 +45,42 @@ def _find_sources(input_fields: Sequence[str] | str, result: Any) -> dict[str, P
     return {first: ()} if first else {}
 
 
-def merge_input(
-    payload: str, unset_fields: str | None, input_fields: Sequence[str] | str, result: str | None, details: str | None
-) -> tuple[str, UnsetFields | None]:
-    """Return the payload of `merge_result`, with the unset fields and time zones of both of its parts.
+def merge_input(payload: EncodedPayload, input_fields: Sequence[str] | str, result: Encoded) -> EncodedPayload:
+    """Return the payload of `merge_result`, with the details of both of its parts.
 
     Raises:
-        PayloadInvalid: `unset_fields` is malformed.
+        PayloadInvalid: The payload's details are malformed.
     """
-    merged_json = merge_result(payload, input_fields, result)
-    own = carry_unset(unset_fields, payload, merged_json)
-    received = read_details(details, result)
+    merged_payload = payload.with_text(merge_result(payload.text, input_fields, result.text))
+    received = result.read_record()
     if received is None:
-        return merged_json, own
+        return merged_payload
     if not input_fields:
-        return merged_json, received
+        return EncodedPayload(merged_payload.text, received)
 
-    merged = orjson.loads(merged_json)
+    merged = merged_payload.value
+    own = merged_payload.read_record()
     unset = {} if own is None else own.read_names(merged)
-    zones = {} if own is None else own.read_zones(merged)
-    value = orjson.loads(received.payload_json)
+    marks = {} if own is None else own.read_marks(merged)
+    value = result.value
     received_unset = received.read_names(value)
-    received_zones = received.read_zones(value)
-    given: Collection[str] = orjson.loads(payload) or ()
-    for name, source in _find_sources(input_fields, value).items():
+    received_marks = received.read_marks(value)
+    given: Collection[str] = payload.value or ()
+    sources = _find_sources(input_fields, value)
+    if () not in sources.values():  # A field that the result has omitted stays absent, but is set.
+        sources |= {name: (name,) for name in group_omitted(received_marks).get((), ())}
+    for name, source in sources.items():
         if name not in given:
             unset |= _move(received_unset, source, name)
-            zones |= _move(received_zones, source, name)
+            marks |= _move(received_marks, source, name)
             if source and name in received_unset.get((), ()):
                 unset.setdefault((), set()).add(name)
-    bitmap = UnsetFields.from_names(unset, merged, merged_json)
-    return merged_json, UnsetFields.add_zones(bitmap, zones, merged, merged_json)
+    return _with_record(merged, unset, marks)
+
+
+def _with_record(value: Any, unset: NamesByPath, marks: Marks) -> EncodedPayload:
+    text = orjson.dumps(value).decode()
+    return EncodedPayload(text, UnsetFields.add_marks(UnsetFields.from_names(unset, value, text), marks, value, text))
 
 
 def _move(by_path: Mapping[Path, T], source: Path, name: str) -> dict[Path, T]:
@@ -103,16 +108,13 @@ def explain_dropped_result(input_fields: Sequence[str] | str, result: str | None
     return None
 
 
-def add_defaults(
-    payload: Any, defaults: Mapping[str, Any], unset_fields: UnsetFields | None
-) -> tuple[Any, UnsetFields | None]:
-    """Return a payload with the defaults of its absent fields, which stay unset, and its unset fields."""
-    if not isinstance(payload, dict) or not defaults:
-        return cast("Any", payload), unset_fields
-    given = cast("dict[str, Any]", payload)
-    complete = {**defaults, **given}
-    unset = {} if unset_fields is None else unset_fields.find_unchanged(complete)
-    unset.setdefault((), set()).update(defaults.keys() - given.keys())
-    zones = {} if unset_fields is None else unset_fields.find_unchanged_zones(complete)
-    text = orjson.dumps(complete).decode()
-    return complete, UnsetFields.add_zones(UnsetFields.from_names(unset, complete, text), zones, complete, text)
+def add_defaults(payload: EncodedPayload, defaults: Mapping[str, Any]) -> EncodedPayload:
+    """Return a payload with the defaults of its absent fields, which stay unset."""
+    if not defaults or not isinstance(payload.value, dict):
+        return payload
+    given: dict[str, Any] = payload.value
+    record = payload.read_record()
+    marks = {} if record is None else record.read_marks(given)
+    unset = {} if record is None else record.read_names(given)
+    unset.setdefault((), set()).update(defaults.keys() - given.keys() - {*group_omitted(marks).get((), ())})
+    return _with_record({**defaults, **given}, unset, marks)

@@ -9,6 +9,7 @@ from actorjobs._codec import decode, encode
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.unique import digest_default
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
+from actorjobs._model.encoded import EncodedPayload
 from actorjobs.errors import WorkerIncompatible
 
 
@@ -34,16 +35,16 @@ def split_arguments(schema: ModelPayload | ParametersPayload | None, value: Any)
 class StoredArguments:
     """A run's payload and constructor arguments, split by whether this code has their parameters."""
 
-    def __init__(self, job: Definition, version: int, payload: str, constructor_args: str | None) -> None:
+    def __init__(self, job: Definition, version: int, payload: EncodedPayload, constructor_args: str | None) -> None:
         self._job = job
         self._version = version
         self._stored = payload, constructor_args
-        self._payload, in_payload = split_arguments(job.payload, decode(payload))
+        self._payload, in_payload = split_arguments(job.payload, decode(payload.text))
         self._constructor_args, in_constructor = split_arguments(job.constructor, decode(constructor_args or "{}"))
         self.unknown = [*in_payload.items(), *in_constructor.items()]
 
-    def fit(self, defaults: Mapping[str, str]) -> tuple[str, str | None]:
-        """Return both as JSON text, without the arguments that only repeat `defaults`.
+    def fit(self, defaults: Mapping[str, str]) -> tuple[EncodedPayload, str | None]:
+        """Return both without the arguments that only repeat `defaults`.
 
         Raises:
             PayloadInvalid: The known arguments are invalid.
@@ -52,7 +53,7 @@ class StoredArguments:
         digests = {name: defaults.get(f"{self._job.version}:{name}") for name, _ in self.unknown}
         if None in digests.values():  # No release has this parameter, so validation must fail.
             return self._stored
-        known = encode(self._payload), encode(self._constructor_args)
+        known = self._stored[0].with_text(encode(self._payload)), encode(self._constructor_args)
         for name, value in self.unknown:
             if digest_default(value) != digests[name]:
                 self._job.decode_payload(*known, version=self._version)

@@ -26,6 +26,7 @@ from actorjobs._jobs.options.unique import check_publishable
 from actorjobs._jobs.policy import PolicyFailed
 from actorjobs._jobs.tenant import tenant
 from actorjobs._model import tracestate
+from actorjobs._model.encoded import EncodedPayload
 from actorjobs._model.payload_fingerprint import BodyFormat, digest_body
 from actorjobs._model.run import RAW_VERSION, Accepted, Envelope, ReceivedEnvelope, Run, is_run_id, new_traceparent
 from actorjobs._model.unset_fields import UnsetFields
@@ -228,17 +229,18 @@ class JobRecorder:
         body = decode_text(message.body, "the message body", PayloadInvalid)
         sent = codec.parse(body or "{}", limit=codec.MAX_SIZE if definition is None else definition.max_size)
         fields["body_digest"] = _digest(sent, producer_options)
+        record = None
         if isinstance(fields.get("unset_fields"), str):  # The payload may still lose an argument below.
-            fields["unset_fields"] = UnsetFields.bind(fields["unset_fields"], codec.encode(sent))
-        content, is_valid = _read_payload(definition, sent, fields.get("version", 1), is_raw=is_raw)
+            record = fields["unset_fields"] = UnsetFields.bind(fields["unset_fields"], codec.encode(sent))
+        content, is_valid = _read_payload(definition, sent, record, fields.get("version", 1), is_raw=is_raw)
         if definition and not is_valid and any(map(fields.get, ("run_at", "delay", "expires_in", "unique"))):
             # A run that is valid in another release must not lose these options below.
             version = RAW_VERSION if is_raw else fields.get("version", 1)
             with suppress(PayloadInvalid):
                 fitted, _ = await self._store.jobs.fit_arguments(
-                    self._load_defaults, definition, version, codec.encode(sent)
+                    self._load_defaults, definition, version, EncodedPayload(codec.encode(sent), record)
                 )
-                content, is_valid = _read_payload(definition, codec.decode(fitted), version, is_raw=is_raw)
+                content, is_valid = _read_payload(definition, fitted.value, record, version, is_raw=is_raw)
         if is_raw and (definition is None or not is_valid):
             fields["version"] = RAW_VERSION
         if not is_valid:
@@ -334,7 +336,7 @@ def _digest(payload: object, producer_options: Mapping[str, Any] | None) -> str:
 
 
 def _read_payload(
-    definition: Definition | None, payload: Any, version: int, *, is_raw: bool
+    definition: Definition | None, payload: Any, record: UnsetFields | None, version: int, *, is_raw: bool
 ) -> tuple[dict[str, Any], bool]:
     """Return the envelope's fields for the payload, and `False` if it is known to be invalid.
 
@@ -346,20 +348,20 @@ def _read_payload(
     if definition is None or version > definition.version:
         return {"payload": payload}, True
     if not is_raw:
-        return {"payload": payload}, _is_valid(definition, payload, version)
+        return {"payload": payload}, _is_valid(definition, payload, record, version)
     payload = payload or codec.decode(normalize_empty_payload(definition, codec.encode(payload), is_raw=True))
     try:
         encoded = definition.payload.encode(payload)
     except PayloadInvalid:
-        if _is_valid(definition, payload, RAW_VERSION):  # It is valid, but cannot be stored unchanged.
+        if _is_valid(definition, payload, record, RAW_VERSION):  # It is valid, but cannot be stored unchanged.
             raise
         return {"payload": payload}, False
-    return {"payload": encoded.value, "unset_fields": encoded.unset_fields}, True
+    return encoded.to_fields(), True
 
 
-def _is_valid(definition: Definition, payload: object, version: int) -> bool:
+def _is_valid(definition: Definition, payload: object, record: UnsetFields | None, version: int) -> bool:
     try:
-        definition.decode_payload(codec.encode(payload), version=version)
+        definition.decode_payload(EncodedPayload(codec.encode(payload), record), version=version)
     except PayloadInvalid:
         return False
     return True

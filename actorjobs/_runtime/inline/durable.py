@@ -7,13 +7,11 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-import orjson
-
-from actorjobs._codec.details import encode_with_details
 from actorjobs._jobs.durable.backend import Expiry, JournalBackend
 from actorjobs._jobs.durable.values import message_codec
 from actorjobs._model.durable import Entry, Snapshot, StepState, Wait, WaitResult, with_outcome
-from actorjobs._model.run import CancelReason, Run, RunState
+from actorjobs._model.encoded import Encoded
+from actorjobs._model.run import CancelReason, Run, RunState, get_result
 from actorjobs._model.transaction import Transaction
 from actorjobs.errors import ContextMissing
 
@@ -34,9 +32,9 @@ class MemoryJournal(JournalBackend):
         """
         self.entries: dict[str, Entry] = {}
         self._find_finished = find_finished
-        self._inbox = defaultdict[str, deque[tuple[str, str | None]]](deque)
+        self._inbox = defaultdict[str, deque[Encoded]](deque)
         for name, values in messages.items():
-            self._inbox[name] += (encode_with_details(message_codec(value.__class__), value) for value in values)
+            self._inbox[name] += (message_codec(value.__class__).encode_result(value) for value in values)
         self._skipped = timedelta()
         self._rejections: list[str] = []
 
@@ -66,22 +64,14 @@ class MemoryJournal(JournalBackend):
         done = wait.entry._replace(state=StepState.DONE.value)
         for name in wait.messages:
             if self._inbox[name]:
-                text, details = self._inbox[name].popleft()
-                return done._replace(source=name, result=text, result_details=details)
+                return done._replace(source=name, result=self._inbox[name].popleft())
         for run_id in wait.runs:
             if run := await self._find_finished(run_id):
-                result = orjson.dumps(run.result).decode()
                 error = run.errors[-1] if run.errors and run.state is RunState.DEAD_LETTERED else None
                 cause = run.reason if error is None else f"{error.name}: {error.message}"
                 entry = done._replace(source=run_id)
                 return with_outcome(
-                    entry,
-                    run_id=run.id,
-                    state=run.state,
-                    reason=run.reason,
-                    result=result,
-                    details=run.result_details,
-                    cause=cause,
+                    entry, run_id=run.id, state=run.state, reason=run.reason, result=get_result(run), cause=cause
                 )
         return done if wait.is_due else wait.entry
 

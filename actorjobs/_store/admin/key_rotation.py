@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import ColumnElement, Connection, Select, Table, and_, literal, or_, select
 
 from actorjobs._codec.encryption import ENCRYPTED, Keys, is_encrypted, parse_key_id
-from actorjobs._model.unset_fields import convert_zones
+from actorjobs._model.unset_fields import convert_marks
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.batches import callback_jobs
 from actorjobs._store.schedules import scheduled_job_name
@@ -134,7 +134,7 @@ class Rotator:
     def _convert(self, job: str, owner: str, column: str, stored: str) -> str | None:
         """Return the new stored value, or `None` to leave it unchanged."""
         if column == "unset_fields":
-            record = convert_zones(stored, lambda zones: self._convert(job, owner, "", zones) or zones)
+            record = convert_marks(stored, lambda zones: self._convert(job, owner, "", zones) or zones)
             return None if record == stored else record
         text = self._cipher.decrypt(owner, stored)
         if is_encrypted(text):

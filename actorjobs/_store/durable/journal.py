@@ -25,6 +25,7 @@ from actorjobs._model.durable import (
     Wait,
     WaitResult,
 )
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.run import ErrorInfo, Outcome, RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._store import states
@@ -66,6 +67,7 @@ from actorjobs._store.schema.tables import (
     waits,
 )
 from actorjobs._store.schema.typed_row import TypedRow
+from actorjobs._store.sql.attempt_rows import ENTRY_COLUMNS, result_columns
 from actorjobs._store.sql.corruption import read_json, read_sanitized
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.sql.run_rows import read_error, read_hidden_fields
@@ -87,7 +89,8 @@ def _loaded_column(name: str) -> ColumnElement[Any]:
     return steps.c[name]
 
 
-_get_entry_fields = cast("Callable[[Values], Any]", itemgetter(*Entry._fields))
+_get_entry_fields = cast("Callable[[Values], Any]", itemgetter(*Entry._fields[:-1]))
+"""A function that reads the fields before `result`."""
 
 
 class _StoredEntry(NamedTuple):
@@ -103,7 +106,8 @@ class _StoredEntry(NamedTuple):
 
     @classmethod
     def read(cls, values: Values) -> _StoredEntry:
-        entry = None if values["name"] is None else Entry._make(_get_entry_fields(values))
+        result = None if values["result"] is None else Encoded(values["result"], values["result_details"])
+        entry = None if values["name"] is None else Entry._make((*_get_entry_fields(values), result))
         return cls(values["id"], values["attempt"], entry)
 
 
@@ -140,7 +144,7 @@ class _OldMessage(TypedRow):
     key: str | None
 
 
-_ENTRY_COLUMNS = [_loaded_column(name) for name in Entry._fields]
+_ENTRY_COLUMNS = [_loaded_column(name) for name in ENTRY_COLUMNS]
 _ENTRIES = (
     select(runs.c.id, runs.c.attempt, *_ENTRY_COLUMNS)
     .outerjoin_from(runs, steps, steps.c.run_id == runs.c.id)
@@ -245,8 +249,7 @@ class JournalStore(TransactionalRepository):
                 continue
             if cipher.keys is not None:
                 entry = entry._replace(
-                    result=cipher.decrypt(run_id, entry.result),
-                    result_details=cipher.decrypt(run_id, entry.result_details),
+                    result=entry.result and cipher.decrypt_value(run_id, entry.result),
                     error=cipher.decrypt(run_id, entry.error),
                     checkpoint=cipher.decrypt(run_id, entry.checkpoint),
                 )
@@ -258,17 +261,16 @@ class JournalStore(TransactionalRepository):
             for journal in entries.values():
                 for index, entry in enumerate(journal):
                     if entry.other_run in results:
-                        result, details = results[entry.other_run]
-                        journal[index] = entry._replace(result=result, result_details=details)
+                        journal[index] = entry._replace(result=results[entry.other_run])
         return entries
 
-    def _fetch_results(self, connection: Connection, run_ids: Collection[str]) -> dict[str, tuple[str, str | None]]:
-        """Return the decrypted results of the runs that have succeeded, with their details, by run ID."""
-        results: dict[str, tuple[str, str | None]] = {}
+    def _fetch_results(self, connection: Connection, run_ids: Collection[str]) -> dict[str, Encoded]:
+        """Return the decrypted results of the runs that have succeeded, by run ID."""
+        results: dict[str, Encoded] = {}
         for page in batched(sorted(run_ids), MAX_LIST_SIZE):
             for run in read_fresh(connection, _RESULTS, _AwaitedResult.read, page, lambda run: run.has_succeeded):
-                result = self._context.cipher.decrypt(run.id, run.result)
-                results[run.id] = result or "null", self._context.cipher.decrypt(run.id, run.result_details)
+                stored = Encoded(run.result or "null", run.result_details)
+                results[run.id] = self._context.cipher.decrypt_value(run.id, stored)
         return results
 
     async def save(self, items: Sequence[tuple[Fence, Entry]]) -> Sequence[bool | RowLocked]:
@@ -319,9 +321,8 @@ class JournalStore(TransactionalRepository):
 
     def _entry_to_row(self, fence: Fence, entry: Entry, **extra: object) -> dict[str, Any]:
         row = dict(zip(Entry._fields, entry, strict=True), run_id=fence.run_id, attempt=fence.attempt, **extra)
-        if entry.other_run is not None:
-            # The awaited run stores its own result, with its own encryption.
-            row |= {"result": None, "result_details": None}
+        # An awaited run stores its own result, with its own encryption.
+        row |= result_columns(entry.result if entry.other_run is None else None)
         cipher = self._context.cipher
         return row if cipher.keys is None else cipher.encrypt_row(fence.job, fence.run_id, row)
 
@@ -512,6 +513,13 @@ class JournalStore(TransactionalRepository):
             records[row.run_id].append(_row_to_record(row, awaited_messages[key], awaited_runs[key]))
         return [records[run_id] for run_id in run_ids]
 
+    @reads
+    def load_results(self, connection: Connection, run_id: str) -> Mapping[str, Encoded]:
+        """Return the results in a run's journal, by name."""
+        query = select(steps.c.run_id, steps.c.name, steps.c.result, steps.c.result_details)
+        rows = self._context.fetch_all(connection, query.where(steps.c.run_id == run_id, steps.c.result.is_not(None)))
+        return {row["name"]: Encoded(row["result"], row["result_details"]) for row in rows}
+
 
 def _latest_attempts(fences: Sequence[Fence]) -> dict[str, int]:
     return dict(sorted((fence.run_id, fence.attempt) for fence in fences))
@@ -602,7 +610,7 @@ class SuspensionHook:
                 continue  # The settlement was stale.
             suspension = settlement.suspension
             if suspension.payload is not None:
-                content = {"payload": suspension.payload, "unset_fields": suspension.unset_fields}
+                content = {"payload": suspension.payload.text, "unset_fields": suspension.payload.details}
                 stored = self._context.cipher.encrypt_row(settlement.claim.job, run.id, content)
                 continued.append((run, {**stored, "version": suspension.version}))
             is_canceled = run.is_cancel_requested and not suspension.knows_cancel

@@ -20,6 +20,7 @@ from actorjobs._codec.encryption import check_decrypted, is_encrypted
 from actorjobs._jobs.limits.partition_key import has_order_value, limit_name
 from actorjobs._model.claims import Fence
 from actorjobs._model.durable import Entry, StepState, Wait, with_outcome
+from actorjobs._model.encoded import Encoded, get_text
 from actorjobs._model.run import NIL_ID, is_run_id
 from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.graph import Upstream
@@ -175,7 +176,7 @@ class WaitGroup:
             arrivals = [arrival for arrival in arrivals if arrival.at <= entry.due_at]
         first = min(arrivals, key=lambda arrival: (arrival.at, arrival.order), default=None)
         if first is not None:
-            check_decrypted(first.entry.result)
+            check_decrypted(get_text(first.entry.result))
         is_timeout = first is None and wait.is_due and not is_held
         if first is not None or is_timeout:
             self._abandon_children(fence, wait)
@@ -217,8 +218,7 @@ class WaitGroup:
             entry = wait.entry._replace(
                 state=StepState.DONE.value,
                 source=name,
-                result=self._context.cipher.decrypt(message.id, message.value),
-                result_details=self._context.cipher.decrypt(message.id, message.value_details),
+                result=self._context.cipher.decrypt_value(message.id, Encoded(message.value, message.value_details)),
                 hidden_fields=_merge_names(wait.entry.hidden_fields, message.hidden_fields),
             )
             arrivals.append(_Arrival(message.sent_at, message.id, entry, message.id))
@@ -235,8 +235,7 @@ class WaitGroup:
                 run_id=run.id,
                 state=run.state,
                 reason=run.reason,
-                result=run.result,
-                details=run.result_details,
+                result=Encoded(run.result or "null", run.result_details),
                 cause=self._causes.get(run.id, run.reason),
             )
             at = run.finished_at or wait.entry.due_at or self._now()

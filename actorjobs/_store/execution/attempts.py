@@ -21,7 +21,7 @@ from actorjobs._store.schema.columns import Values, among
 from actorjobs._store.schema.connections import LookupConnection, TextConnection
 from actorjobs._store.schema.tables import RUNNING_SQL, as_indexed, attempts, runs, workers
 from actorjobs._store.schema.typed_row import TypedRow
-from actorjobs._store.sql.attempt_rows import CLAIM_COLUMNS, ProgressRow
+from actorjobs._store.sql.attempt_rows import CLAIM_COLUMNS, ProgressRow, build_claim
 from actorjobs._store.sql.claim_by_id import ClaimById
 from actorjobs._store.sql.corruption import sanitize_row
 from actorjobs._store.sql.database import RestartTransaction, RowLocked, WriteKind
@@ -388,7 +388,7 @@ def _sanitize_claim(row: Values) -> Claim:
     row, _ = sanitize_row(runs, row)
     values: dict[str, Any] = {field: row[column] for field, column in CLAIM_COLUMNS.items()}
     values["tenant"] = row["tenant"] or None
-    return Claim(**values)
+    return build_claim(values)
 
 
 def _find_recorded(connection: LookupConnection, rejected: Sequence[Settlement]) -> dict[_OutcomeKey, RunState]:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 import orjson
@@ -21,7 +22,8 @@ import orjson
 from actorjobs._codec.encryption import Keys, is_encrypted
 from actorjobs._jobs.definition import Definition
 from actorjobs._model.claims import Claim, ClaimResult
-from actorjobs._model.unset_fields import convert_zones
+from actorjobs._model.encoded import Encoded, EncodedPayload
+from actorjobs._model.unset_fields import convert_marks
 
 T = TypeVar("T", bound="str | None")
 R = TypeVar("R", bound=Mapping[str, Any])
@@ -38,7 +40,7 @@ COLUMNS: Final[Mapping[str, Sequence[str]]] = {
     "actorjobs_schedules": ("envelope",),
     "actorjobs_batches": ("then_calls", "catch_calls", "finally_calls"),
 }
-"""The encrypted columns of each table. In `unset_fields`, only the time zones are encrypted."""
+"""The encrypted columns of each table. In `unset_fields`, only the marks are encrypted."""
 ENCRYPTABLE: Final = tuple(dict.fromkeys(name for names in COLUMNS.values() for name in names))
 
 CORRUPT: Final = "it cannot be decrypted"
@@ -78,7 +80,7 @@ class Cipher:
         if not self.is_encrypting or not self.covers(job):
             return text
         if column == "unset_fields":
-            return convert_zones(text, lambda zones: self.encrypt(job, owner, zones))
+            return convert_marks(text, lambda marks: self.encrypt(job, owner, marks))
         definition = self.jobs.get(job)
         paths: Sequence[str] = ()
         if column == "error":
@@ -101,10 +103,14 @@ class Cipher:
     def decrypt(self, owner: str, text: T, column: str = "") -> T | str:
         """Decrypt a stored value, or return it unchanged if its key is missing."""
         if column == "unset_fields" and text is not None:
-            return convert_zones(text, lambda zones: self.decrypt(owner, zones))
+            return convert_marks(text, lambda marks: self.decrypt(owner, marks))
         if self.keys is not None and text is not None and is_encrypted(text):
             return self.keys._decrypt(text, owner) or CORRUPT  # pyright: ignore[reportPrivateUsage]
         return text
+
+    def decrypt_value(self, owner: str, stored: Encoded) -> Encoded:
+        """Decrypt a result or a message, like `decrypt`."""
+        return Encoded(self.decrypt(owner, stored.text), self.decrypt(owner, stored.details))
 
     def decrypt_row(self, row: Mapping[Any, Any], owners: Mapping[str, str] | None = None) -> Mapping[Any, Any]:
         """Return a decrypted copy of a row.
@@ -120,12 +126,15 @@ class Cipher:
         return replace(result, claims=[self._decrypt_claim(claim) for claim in result.claims])
 
     def _decrypt_claim(self, claim: Claim) -> Claim:
-        names = ("payload", "unset_fields", "constructor_args", "meta", "checkpoint")
-        stored = {name: getattr(claim, name) for name in names}
-        values: dict[str, Any] = {name: self.decrypt(claim.run_id, text, name) for name, text in stored.items()}
-        if values == stored and not claim.followers:
-            return claim
-        return replace(claim, **values, followers=tuple(map(self._decrypt_claim, claim.followers)))
+        decrypt = partial(self.decrypt, claim.run_id)
+        values: dict[str, Any] = {
+            "payload": EncodedPayload(decrypt(claim.payload.text), decrypt(claim.payload.details, "unset_fields")),
+            "followers": tuple(map(self._decrypt_claim, claim.followers)),
+            **{name: decrypt(getattr(claim, name)) for name in ("constructor_args", "meta", "checkpoint")},
+        }
+        return (
+            claim if all(value == getattr(claim, name) for name, value in values.items()) else replace(claim, **values)
+        )
 
 
 def _extract_fields(text: str, paths: Sequence[str]) -> str:

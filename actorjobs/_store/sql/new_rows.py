@@ -97,10 +97,7 @@ PER_RUN_COLUMNS: Sequence[Literal["id", "payload", "unset_fields", "traceparent"
     "unset_fields",
     "traceparent",
 )
-"""The columns that differ between the runs of one `Envelopes` object.
-
-They are in the same order as the values in `Envelopes.entries`.
-"""
+"""The columns that differ between the runs of one `Envelopes` object."""
 
 _TIMING_TYPES: Mapping[str, Any] = {
     "now": UtcDateTime,
@@ -128,12 +125,12 @@ def envelopes_to_rows(envelopes: Sequence[Envelope]) -> NewRows:
         {
             **row,
             "id": run_id,
-            "payload": payload,
-            "unset_fields": unset and str(unset),
+            "payload": payload.text,
+            "unset_fields": payload.details and str(payload.details),
             "traceparent": traceparent,
             "insert_seq": next(_insert_seq),
         }
-        for run_id, payload, unset, traceparent in envelopes.entries
+        for run_id, payload, traceparent in envelopes.entries
     ]
 
 

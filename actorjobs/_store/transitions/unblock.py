@@ -25,6 +25,7 @@ from actorjobs._codec import MAX_SIZE
 from actorjobs._codec.encryption import is_encrypted
 from actorjobs._jobs.versions.links import explain_dropped_result, merge_input
 from actorjobs._model.claims import NextAttempt
+from actorjobs._model.encoded import Encoded, EncodedPayload
 from actorjobs._model.lifecycle import is_result_rejected
 from actorjobs._model.run import BatchState, RunState, is_run_id
 from actorjobs._store import states
@@ -628,19 +629,20 @@ def _merge_payload(context: StoreContext, link: _Link, input_fields: str, inputs
         if objection := explain_dropped_result(fields, link.result):
             inputs.rejected[run_id] = Cause(f"{objection}. To continue, replay this run with a complete payload")
             return
-        payload, unset = merge_input(link.payload, link.unset_fields, fields, link.result, link.result_details)
+        result = Encoded(link.result or "null", link.result_details)
+        payload = merge_input(EncodedPayload(link.payload, link.unset_fields), fields, result)
     except (PayloadInvalid, TypeError, ValueError):
         inputs.corrupt.add(run_id)
         return
     definition = context.jobs.definitions.get(link.job)
     limit = MAX_SIZE if definition is None else definition.max_size
-    size = len(payload.encode())
+    size = len(payload.text.encode())
     if size > limit:
         inputs.rejected[run_id] = Cause(
             f"its payload would be {size:,} bytes with the result of run {link.depends_on_id}, but the "
             f"limit is {limit:,}. Raise the max_size= of {link.job} (up to 4 MiB), then retry this run"
         )
         return
-    stored = context.cipher.encrypt(link.job, run_id, payload, "payload")
-    stored_unset = context.cipher.encrypt(link.job, run_id, unset, "unset_fields")
+    stored = context.cipher.encrypt(link.job, run_id, payload.text, "payload")
+    stored_unset = context.cipher.encrypt(link.job, run_id, payload.details, "unset_fields")
     inputs.merged[run_id] = _MergedInput(stored, stored_unset, link.depends_on_id)

@@ -27,7 +27,7 @@ from actorjobs._model.lifecycle import advance
 from actorjobs._model.payload_fingerprint import build_fingerprint
 from actorjobs._model.refusals import HELD_KEY
 from actorjobs._model.retry import find_deadline_start
-from actorjobs._model.run import Envelope, RunState, Transition, get_unset_fields, parse_trace_id
+from actorjobs._model.run import Envelope, RunState, Transition, get_payload, parse_trace_id
 from actorjobs._model.unique_digest import DigestKind, UniqueDigest
 from actorjobs._store import states
 from actorjobs._store.context import StoreContext, build_events, record_events
@@ -370,14 +370,13 @@ def describe_as_dispatch(run: RunRow) -> NewRun:
     replay = row_to_envelope(run)
     # A chain link's stored payload omits the defaults of any fields that the previous
     # link's result may fill.
-    full_payload, unset_fields = add_defaults(replay.payload, rule.get("defaults", {}), get_unset_fields(replay))
+    full_payload = add_defaults(get_payload(replay), rule.get("defaults", {}))
     overrides = {
         "id": run.id,
         "partition_key": run.partition_key,
         "replay_of": None,
         "unique": rule,
-        "payload": full_payload,
-        "unset_fields": unset_fields,
+        **full_payload.to_fields(),
     }
     envelope = restore_timing(replay.model_copy(update=overrides), run.inserted_at)
     return NewRun(envelope, envelope_to_row(envelope))

@@ -12,6 +12,7 @@ from actorjobs._codec import decode
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.versions.parameters import StoredArguments, merge_defaults
 from actorjobs._jobs.versions.payloads import needs_upcast
+from actorjobs._model.encoded import EncodedPayload
 from actorjobs._model.run import RAW_VERSION, Envelope, RunState
 from actorjobs._model.timing import ScheduleState
 from actorjobs._store.context import Repository, reads, writes
@@ -82,9 +83,9 @@ class JobStore(Repository):
         load_defaults: Callable[[str], Awaitable[Mapping[str, str]]],
         job: Definition,
         version: int,
-        payload: str,
+        payload: EncodedPayload,
         constructor_args: str | None = None,
-    ) -> tuple[str, str | None]:
+    ) -> tuple[EncodedPayload, str | None]:
         """Apply `StoredArguments.fit`, loading the job's defaults only if an argument is unknown."""
         if version in (job.version, RAW_VERSION):
             arguments = StoredArguments(job, version, payload, constructor_args)

@@ -68,6 +68,6 @@ def replay_output(outcome: dict[str, Any], returns: codec.TypeCodec, gate: Gate)
     if "retry" in outcome:
         raise ModelRetry(outcome["retry"])
     try:
-        return returns.decode(codec.encode(outcome["output"]))
+        return returns.validate_json(codec.encode(outcome["output"]))
     except ResultInvalid as error:
         gate.reject(f"The agent's recorded output no longer matches its type: {error} Make the type accept the value.")

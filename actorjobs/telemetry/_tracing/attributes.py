@@ -67,7 +67,7 @@ class AttributeBuilder:
             attributes[names.ACTOR_ID] = actor
         traced = self._traced(claim.job)
         if traced is not None:
-            attributes |= _payload_attributes(traced, codec.decode(claim.payload))
+            attributes |= _payload_attributes(traced, codec.decode(claim.payload.text))
         return _add_optional_attributes(attributes, claim.tenant, claim.parent, claim.priority)
 
     def package(self, job: str) -> str | None:

@@ -14,7 +14,7 @@ from actorjobs._admin.replays import Replay
 from actorjobs._codec.redaction import Redactor
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.versions.payloads import needs_upcast
-from actorjobs._model.run import RAW_VERSION, Run
+from actorjobs._model.run import RAW_VERSION, Run, get_unset_fields
 from actorjobs._runtime.runtime import get_admin, get_definitions
 from actorjobs.errors import PayloadInvalid
 from actorjobs.web._pages.payload_form import decode_payload
@@ -74,5 +74,5 @@ async def replay_edited(ctx: RequestContext, draft: Draft, read_payload: Callabl
     """Replay a run with an edited payload and the options of `Runs.replay`. The caller must redact any error."""
     dispatcher = get_admin(ctx.runtime).dispatcher
     return await dispatcher.replay_edited(
-        draft.run, lambda: decode_payload(draft.definition, read_payload()), **options
+        draft.run, lambda: decode_payload(draft.definition, read_payload(), get_unset_fields(draft.run)), **options
     )

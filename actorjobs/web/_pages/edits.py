@@ -5,6 +5,7 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from actorjobs._admin.operators.bulk_operations import ACTIONS
+from actorjobs._model.run import get_unset_fields
 from actorjobs.web import _actions as actions
 from actorjobs.web._http import form_value
 from actorjobs.web._pages.drafts import load_draft, replay_edited
@@ -25,6 +26,7 @@ async def edit_and_replay(ctx: RequestContext) -> Response:
         ctx.render.zone,
         shown=draft.redacted,
         original=draft.payload,
+        edited=get_unset_fields(run),
     )
     submitted = await ctx.form() if ctx.request.method == "POST" else None
     # The flag never depends on the run's state, which may have changed since the form was opened.

@@ -88,7 +88,7 @@ async def send_message(ctx: RequestContext) -> Response:
     with form.attribute_errors():
         value = form.read(submitted)
         if declared is not None:
-            value = declared.decode(codec.encode(value))  # The inputs have field names instead of aliases.
+            value = declared.validate_json(codec.encode(value))  # The inputs have field names instead of aliases.
         await ctx.runtime.runs.send(run.id, name, value, key=key)
     return ctx.render.redirect(f"/runs/{run.id}")
 

@@ -17,6 +17,8 @@ from actorjobs._admin.operators.shapes import Schema, Shape, build_schema
 from actorjobs._codec.invalid_values import format_path
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.payloads import ModelPayload
+from actorjobs._model.encoded import EncodedPayload
+from actorjobs._model.unset_fields import UnsetFields
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
 from actorjobs.web._forms.fields import InvalidFields
 from actorjobs.web._pages.inputs import Input, normalize_line_breaks
@@ -51,6 +53,7 @@ class PayloadForm:
         *,
         shown: Any = None,
         original: Any = None,
+        edited: UnsetFields | None = None,
         name: str = RAW_PAYLOAD_FIELD,
     ) -> None:
         """Create a form.
@@ -61,12 +64,14 @@ class PayloadForm:
             zone: The page's time zone.
             shown: The redacted value to edit, or `None` for a new value.
             original: The same value with its secrets.
+            edited: The record of the value to edit.
             name: The name of the input for a value that has no fields.
         """
         self._codec = type_codec
         self._name = name
         self._shown = shown
         self._original = original
+        self._edited = edited
         schema = strip_secret_defaults(build_schema(type_codec), hidden_fields)
         shape = Shape.from_schema(schema)
         self._has_fields = _has_fields(shape) and isinstance(shown, dict | None)
@@ -104,7 +109,7 @@ class PayloadForm:
             raise EntryInvalid(*problems, *error.problems) from None
         unread = {problem.path[:1] for problem in problems}
         if self._codec is not None and (self._has_fields or not problems):
-            errors = self._codec.list_errors(codec.encode(value))
+            errors = self._codec.list_errors(EncodedPayload(codec.encode(value), self._edited))
             problems += [Problem(path, message) for path, message in errors if path[:1] not in unread]
         if problems:
             raise EntryInvalid(*problems)
@@ -189,11 +194,12 @@ def _apply_text(values: dict[Any, Any], input_: Input, text: str) -> None:
         values.pop(key, None)
 
 
-def decode_payload(definition: Definition, value: Any) -> Any:
+def decode_payload(definition: Definition, value: Any, edited: UnsetFields | None = None) -> Any:
     """Decode a JSON value that uses field names, as the dashboard does, instead of aliases.
 
     Raises:
         PayloadInvalid: The value does not match the job's payload model.
     """
-    payload = definition.payload
-    return payload.codec.decode(codec.encode(value)) if isinstance(payload, ModelPayload) else value
+    if not isinstance(definition.payload, ModelPayload):
+        return value
+    return definition.payload.codec.decode(EncodedPayload(codec.encode(value), edited))

@@ -11,6 +11,7 @@ import actorjobs as aj
 from actorjobs._admin.diagnostics.step_types import StepTypes, has_user_value
 from actorjobs._jobs.declare.discovery import get_definition
 from actorjobs._model.durable import StepKind, StepRecord, StepState
+from actorjobs._model.encoded import Encoded
 
 
 def count() -> int: ...
@@ -77,9 +78,9 @@ def test_message_type_comes_from_the_wait_or_the_declaration(job: Any, expected:
 
 def test_record_is_incompatible_only_if_no_type_decodes_it() -> None:
     types = StepTypes(get_definition(undeclared))
-    assert types.find_incompatibility(make_record("either", result="text")) is None
-    assert types.find_incompatibility(make_record("unknown", result=[])) is None
-    assert types.find_incompatibility(make_record("either", result=[])).startswith("either: ")
+    assert types.find_incompatibility(make_record("either"), Encoded('"text"')) is None
+    assert types.find_incompatibility(make_record("unknown"), Encoded("[]")) is None
+    assert types.find_incompatibility(make_record("either"), Encoded("[]")).startswith("either: ")
 
 
 def test_only_results_and_received_messages_are_user_values() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
-from typing import Any, cast
+from typing import Any
 
 import pytest
 from pydantic import BaseModel, Field, Json
@@ -293,13 +293,5 @@ def test_model_in_a_json_field_arrives_with_every_field_set() -> None:
 
     schema = ModelPayload(Outer)
     encoded = schema.encode({"inner": "{}"})
-    assert encoded.unset_fields is None
-    assert schema.codec.decode(encoded.text).inner.model_fields_set == {"name"}
-
-
-def test_invalid_default_is_rejected_even_if_it_is_unset() -> None:
-    class Patch(BaseModel):
-        name: str = cast("str", None)
-
-    with pytest.raises(aj.errors.PayloadInvalid, match="name: Input should be a valid string"):
-        ModelPayload(Patch).encode(Patch())
+    assert encoded.details is None
+    assert schema.codec.decode(encoded).inner.model_fields_set == {"name"}

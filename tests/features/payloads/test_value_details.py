@@ -58,7 +58,7 @@ async def check_nothing_is_readable(runtime: aj.Runtime) -> None:
             assert all(map(is_encrypted, await session.scalars(select(column).where(column.is_not(None)))))
         payload = MEETING.model_dump(mode="json")
         for record in await session.scalars(select(runs.c.unset_fields).where(runs.c.unset_fields.is_not(None))):
-            assert UnsetFields.bind(record, MEETING.model_dump_json()).read_zones(payload) == {}
+            assert UnsetFields.bind(record, MEETING.model_dump_json()).read_marks(payload) == {}
 
 
 @pytest.mark.quick_everywhere
@@ -157,7 +157,7 @@ async def test_redacted_run_has_no_zones(make_runtime: MakeRuntime) -> None:
         await handle.result()
         run = Redactor(frozenset({"at"})).run(await handle.run())
     record = UnsetFields.bind(run.unset_fields or "", MEETING.model_dump_json())
-    assert (record.read_zones(MEETING.model_dump(mode="json")), run.result_details) == ({}, None)
+    assert (record.read_marks(MEETING.model_dump(mode="json")), run.result_details) == ({}, None)
 
 
 @pytest.mark.slow

@@ -26,6 +26,7 @@ from actorjobs._jobs.handler.context import JobContext
 from actorjobs._jobs.options.chunks import Chunk
 from actorjobs._jobs.options.spec import JOB_CHECKS, JobOptions
 from actorjobs._jobs.options.unique import Unique
+from actorjobs._model.encoded import Encoded, EncodedPayload
 from actorjobs._model.retry import Fixed, Retry
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
 from actorjobs.testing import fake_context
@@ -127,8 +128,8 @@ def test_definition_reflects_class_attributes() -> None:
 def test_defaults_of_an_abstract_base_are_shared() -> None:
     definition = Inherited._definition
     assert (definition.queue, definition.declared["expires_in"], definition.retry) == ("app", 60, Retry(7, Fixed(2)))
-    assert definition.decode_payload('{"id": 1}') == ReportRef(id=1)
-    assert definition.decode_result({"text": "x"}) == Report(text="x")
+    assert definition.decode_payload(EncodedPayload('{"id": 1}')) == ReportRef(id=1)
+    assert definition.decode_result(Encoded('{"text": "x"}')) == Report(text="x")
 
 
 def test_subclass_attributes_override_the_base() -> None:
@@ -173,9 +174,9 @@ def test_generic_parameters_resolve_through_several_base_classes() -> None:
         def perform(self, payload: Page[int], ctx: JobContext) -> int:
             return payload.item
 
-    assert Concrete._definition.decode_payload('{"item": "5"}').item == 5
+    assert Concrete._definition.decode_payload(EncodedPayload('{"item": "5"}')).item == 5
     with pytest.raises(PayloadInvalid):
-        Concrete._definition.decode_payload('{"item": "x"}')
+        Concrete._definition.decode_payload(EncodedPayload('{"item": "x"}'))
     with pytest.raises(ResultInvalid):
         Concrete._definition.encode_result("x")
 
@@ -244,10 +245,10 @@ def test_constructor_arguments_are_kept_on_the_run_with_defaults() -> None:
 
 async def test_the_worker_constructs_the_job_from_stored_arguments() -> None:
     definition = BuildReport._definition
-    bound = definition.decode_payload('{"id": 1}', '{"locale": "de", "pages": [2]}')
+    bound = definition.decode_payload(EncodedPayload('{"id": 1}'), '{"locale": "de", "pages": [2]}')
     assert await definition.invoke(bound, '{"locale": "de", "pages": [2]}', fake()) == Report(text="1 de [2]")
     assert await definition.invoke(bound, None, fake()) == Report(text="1 en []")
-    bound = Inherited._definition.decode_payload('{"id": 1}', '{"city": "Ulm"}')
+    bound = Inherited._definition.decode_payload(EncodedPayload('{"id": 1}'), '{"city": "Ulm"}')
     assert await Inherited._definition.invoke(bound, '{"city": "Ulm"}', fake()) == Report(text="euUlm")
 
 
@@ -292,16 +293,16 @@ def test_a_required_constructor_argument_must_be_given() -> None:
 @pytest.mark.parametrize("stored", [f'{{"locale": ["{SECRET}"]}}', f'{{"local": "{SECRET}"}}', "[]", "{", '"x"'])
 def test_stored_constructor_arguments_are_validated_again(stored: str) -> None:
     with pytest.raises(PayloadInvalid, match=r"^constructor_args") as raised:
-        BuildReport._definition.decode_payload('{"id": 1}', stored)
+        BuildReport._definition.decode_payload(EncodedPayload('{"id": 1}'), stored)
     assert SECRET not in str(raised.value)
     with pytest.raises(PayloadInvalid, match=r"^constructor_args"):
         BuildReport._definition.invoke(ReportRef(id=1), stored, fake())
 
 
 def test_rejects_arguments_for_a_job_without_constructor_arguments() -> None:
-    Plain._definition.decode_payload('{"id": 1}', "{}")
+    Plain._definition.decode_payload(EncodedPayload('{"id": 1}'), "{}")
     with pytest.raises(PayloadInvalid, match="takes no constructor arguments"):
-        Plain._definition.decode_payload('{"id": 1}', '{"a": 1}')
+        Plain._definition.decode_payload(EncodedPayload('{"id": 1}'), '{"a": 1}')
 
 
 def test_constructor_annotation_resolves_in_its_defining_module() -> None:

@@ -22,6 +22,7 @@ from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.handler import context
 from actorjobs._jobs.handler.context import JobContext
 from actorjobs._jobs.registry import Registry
+from actorjobs._model.encoded import NULL, Encoded, EncodedPayload, get_text
 from actorjobs._model.retry import Exponential, Fixed, Retry
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
 from actorjobs.testing import fake_context
@@ -146,7 +147,7 @@ def noop() -> None: ...
 
 
 async def call(definition: Definition, payload: str, ctx: JobContext[Any] | None = None) -> Any:
-    value = definition.invoke(definition.decode_payload(payload), None, ctx or fake())
+    value = definition.invoke(definition.decode_payload(EncodedPayload(payload)), None, ctx or fake())
     return await value if definition.is_async else value
 
 
@@ -177,7 +178,7 @@ async def test_parameter_missing_from_stored_json_uses_its_default() -> None:
 )
 def test_stored_json_is_validated_again(definition: Definition, text: str, path: str) -> None:
     with pytest.raises(PayloadInvalid) as raised:
-        definition.decode_payload(text)
+        definition.decode_payload(EncodedPayload(text))
     assert str(raised.value).startswith(path)
     assert SECRET not in str(raised.value)
     assert raised.value.__suppress_context__
@@ -186,9 +187,9 @@ def test_stored_json_is_validated_again(definition: Definition, text: str, path:
 def test_a_function_takes_no_constructor_arguments() -> None:
     good = '{"email": "a", "title": "abc"}'
     for empty in (None, "", "{}", "null"):
-        send_welcome._definition.decode_payload(good, empty)
+        send_welcome._definition.decode_payload(EncodedPayload(good), empty)
     with pytest.raises(PayloadInvalid, match="has constructor_args, but this job takes no constructor"):
-        send_welcome._definition.decode_payload(good, '{"locale": "en"}')
+        send_welcome._definition.decode_payload(EncodedPayload(good), '{"locale": "en"}')
 
 
 def test_external_json_is_encoded_as_a_payload() -> None:
@@ -246,9 +247,8 @@ def returning(annotation: Any) -> Definition:
 )
 def test_a_result_is_stored_and_read_back_typed(annotation: Any, value: Any, text: str | None, expected: Any) -> None:
     definition = returning(annotation)
-    assert definition.encode_result(value).value == text
-    stored = None if text is None else __import__("json").loads(text)
-    restored = definition.decode_result(stored)
+    assert get_text(definition.encode_result(value).value) == text
+    restored = definition.decode_result(Encoded(text or "null"))
     assert restored == expected
     assert type(restored) is type(expected)
 
@@ -282,9 +282,9 @@ def test_rejects_invalid_result(annotation: Any, value: Any, message: str) -> No
 
 def test_rejects_stored_result_that_no_longer_matches_its_type() -> None:
     with pytest.raises(ResultInvalid, match=r"result\.to: Field required"):
-        returning(Receipt).decode_result({"a": 1})
+        returning(Receipt).decode_result(Encoded('{"a": 1}'))
     with pytest.raises(ResultInvalid, match="result: Input should be an object"):
-        returning(Receipt).decode_result(None)
+        returning(Receipt).decode_result(NULL)
 
 
 def test_a_result_without_annotation_may_be_any_json() -> None:
@@ -292,7 +292,7 @@ def test_a_result_without_annotation_may_be_any_json() -> None:
     def handler():  # type: ignore[no-untyped-def]
         return None
 
-    assert cast("Definition", handler._definition).encode_result({"a": 1}).value == '{"a":1}'
+    assert cast("Definition", handler._definition).encode_result({"a": 1}).value == Encoded('{"a":1}')
 
 
 # --- annotations -----------------------------------------------------------------------------------------------------
@@ -306,7 +306,7 @@ def test_types_of_the_enclosing_function_are_found() -> None:
     async def handler(payload: Local, ctx: JobContext) -> Local:
         return payload
 
-    assert handler._definition.decode_payload('{"x": 1}') == Local(x=1)
+    assert handler._definition.decode_payload(EncodedPayload('{"x": 1}')) == Local(x=1)
 
 
 def test_app_type_may_be_imported_for_type_checking_only() -> None:
@@ -327,9 +327,9 @@ def test_a_union_of_models_and_an_annotated_model_are_one_payload() -> None:
     @job("a:c")
     def annotated(payload: Annotated[Receipt, Field(description="x")], ctx: JobContext, /) -> None: ...
 
-    assert either._definition.decode_payload('{"to": "x"}') == Receipt(to="x")
+    assert either._definition.decode_payload(EncodedPayload('{"to": "x"}')) == Receipt(to="x")
     assert either._definition.payload.encode(Receipt(to="x")).value == {"to": "x"}
-    assert annotated._definition.decode_payload('{"to": "x"}') == Receipt(to="x")
+    assert annotated._definition.decode_payload(EncodedPayload('{"to": "x"}')) == Receipt(to="x")
 
 
 def test_parameter_constraints_are_enforced() -> None:
@@ -347,7 +347,7 @@ def test_a_root_model_carries_any_other_type() -> None:
 
     definition = handler._definition
     assert definition.payload.encode(RootModel[list[int]]([1, 2])).value == [1, 2]
-    assert definition.invoke(definition.decode_payload("[1, 2]"), None, fake()) == 3
+    assert definition.invoke(definition.decode_payload(EncodedPayload("[1, 2]")), None, fake()) == 3
 
 
 def test_parameters_may_have_any_name() -> None:
@@ -593,7 +593,10 @@ def test_dataclass_may_have_computed_fields() -> None:
         return scan
 
     envelope = read.envelope(Scan("a.pdf"), pages=2)
-    assert get_definition(read).decode_payload(encode(envelope.payload)) == {"scan": Scan("a.pdf"), "pages": 2}
+    assert get_definition(read).decode_payload(EncodedPayload(encode(envelope.payload))) == {
+        "scan": Scan("a.pdf"),
+        "pages": 2,
+    }
     with pytest.raises(PayloadInvalid, match="unexpected keyword argument"):
         cast("Any", read).envelope(Scan("a.pdf"), size=1)
 

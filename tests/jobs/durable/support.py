@@ -14,6 +14,7 @@ from actorjobs._jobs.durable.context import attach_journal
 from actorjobs._jobs.durable.journal import JournalOptions
 from actorjobs._jobs.durable.values import encode_failure
 from actorjobs._model.durable import Entry, Snapshot
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, ErrorInfo, Outcome
 from actorjobs._runtime.inline.durable import MemoryJournal
@@ -29,8 +30,8 @@ def at(seconds: float) -> datetime:
     return START + timedelta(seconds=seconds)
 
 
-def build_done(name: str, seq: int, kind: str = "step", **fields: Any) -> Entry:
-    return Entry(name, kind, "done", seq, **fields)
+def build_done(name: str, seq: int, kind: str = "step", result: str | None = None, **fields: Any) -> Entry:
+    return Entry(name, kind, "done", seq, result=result and Encoded(result), **fields)
 
 
 def build_failed(name: str, seq: int, state: str = "failed", **fields: Any) -> Entry:
@@ -86,7 +87,7 @@ class Attempt(MemoryJournal):
         return self.journal.conclude(result)
 
     def deliver(self, name: str, text: str) -> None:
-        self._inbox[name].append((text, None))
+        self._inbox[name].append(Encoded(text))
 
     async def effect(self, name: str) -> str:
         self.effects.append(name)

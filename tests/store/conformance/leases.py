@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from actorjobs._model.claims import Claim
+from actorjobs._model.encoded import EncodedPayload
 from actorjobs._model.run import Outcome, RunState
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.store import Store
@@ -185,7 +186,7 @@ class Leasing(StoreFixtures):
         await end(store, finished)
         assert list(await peer.attempts.lost(10)) == []
         await store.workers.declare_dead([info for info in await store.workers.list() if info.id == OWNER])
-        assert list(await peer.attempts.lost(10)) == [replace(lost, payload="null")]
+        assert list(await peer.attempts.lost(10)) == [replace(lost, payload=EncodedPayload("null"))]
 
     async def test_runs_of_unregistered_workers_are_lost(self, store: Store) -> None:
         await store.workers.register(worker())
@@ -211,7 +212,7 @@ class Leasing(StoreFixtures):
             [claim] = await take(store, queue="q")
             await end(store, claim, outcome)
         [claim] = await take(store, queue="q")
-        assert list(await store.attempts.lost(10)) == [replace(claim, payload="null")]
+        assert list(await store.attempts.lost(10)) == [replace(claim, payload=EncodedPayload("null"))]
         assert (claim.failures, claim.lost_attempts, claim.max_attempts) == (1, 1, 7)
 
     @pytest.mark.quick_everywhere

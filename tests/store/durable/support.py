@@ -7,6 +7,7 @@ from typing import Any
 
 from actorjobs._model.claims import Claim
 from actorjobs._model.durable import Entry, RunKey, Wait, WaitResult
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.lifecycle import Suspension
 from actorjobs._model.run import Outcome, Run
 from actorjobs._store.durable.inbox import Delivery, Message
@@ -17,7 +18,9 @@ HOUR = 3600
 
 
 def build_message(recipient: str | RunKey, name: str = "m", value: int = 1, **fields: Any) -> Message:
-    return Message(id=run_id(), recipient=recipient, name=name, value=str(value), **{"expires_in": 60} | fields)
+    return Message(
+        id=run_id(), recipient=recipient, name=name, value=Encoded(str(value)), **{"expires_in": 60} | fields
+    )
 
 
 async def send(store: Store, recipient: str | RunKey, name: str = "m", value: int = 1, **fields: Any) -> Delivery:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.durable import MessageRecord, MessageState, RunKey
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.run import RunState
 from actorjobs._store.durable.inbox import Delivery, move_messages
 from actorjobs._store.store import Store
@@ -73,7 +74,7 @@ async def test_run_adopts_only_the_unexpired_messages_for_its_address(
     stranger = await claim_new_run(foreign, tenant="acme", idempotency_key="k")
     claim = await claim_new_run(store, tenant="acme", idempotency_key="k")
     await send(store, KEY, value=-6, key="a")
-    assert (await wait_for(store, claim, messages=["m"])).result == "1"
+    assert (await wait_for(store, claim, messages=["m"])).result == Encoded("1")
     assert await read_inbox(store, claim.run_id) == [(1, "received"), (3, "pending"), (4, "pending")]
     assert await read_inbox(foreign, stranger.run_id) == []
     assert await store.inbox.count_early("acme") == 3

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from actorjobs._model.durable import Entry, Snapshot, StepKind, StepRecord, StepState
+from actorjobs._model.encoded import Encoded, EncodedPayload
 from actorjobs._model.run import ErrorInfo, Outcome, RunState
 from actorjobs._store.schema.tables import waits
 from actorjobs._store.store import Store
@@ -21,7 +22,9 @@ async def test_entry_is_loaded_and_listed_with_all_fields(store: Store, clock: V
     claim, empty = await claim_new_run(store), await claim_new_run(store)
     now = clock.now()
     common = {"seq": 3, "branch": "1.0/", "failures": 2, "due_at": later(now, 5), "started_at": later(now, -5)}
-    entry = Entry("charge", "step", result="7", error=ERROR, checkpoint='{"n":1}', hidden_fields='["pin"]', **common)
+    entry = Entry(
+        "charge", "step", result=Encoded("7"), error=ERROR, checkpoint='{"n":1}', hidden_fields='["pin"]', **common
+    )
     await save(store, claim, entry)
     await cancel_run(store, claim.run_id)
     assert await store.journal.load([claim.fence, empty.fence]) == [
@@ -67,7 +70,7 @@ async def test_attempt_without_a_claim_reads_and_writes_nothing(store: Store) ->
 
 async def test_latest_version_in_a_group_is_saved_and_only_its_attempt_reloads_it(store: Store) -> None:
     claim = await claim_new_run(store)
-    pending, done = Entry("charge", "step", seq=1), Entry("charge", "step", "done", seq=2, result="7")
+    pending, done = Entry("charge", "step", seq=1), Entry("charge", "step", "done", seq=2, result=Encoded("7"))
     stale = replace(claim.fence, attempt=0)
     assert await store.journal.save([(claim.fence, done), (claim.fence, pending), (stale, done)]) == [True, True, False]
     assert await store.journal.reload([(claim.fence, pending), (stale, pending)]) == [done, pending]
@@ -121,7 +124,7 @@ async def test_new_generation_keeps_only_pending_messages_and_message_keys(store
         await send(store, claim.run_id, value=value, key=key)
     for name, message in (("first", "m"), ("second", "m"), ("third", "other")):
         await wait_for(store, claim, name, messages=[message])
-    await suspend(store, claim, payload='{"n":2}', version=3)
+    await suspend(store, claim, payload=EncodedPayload('{"n":2}'), version=3)
     row = await read_row(store, claim.run_id)
     assert (row.payload, row.version, row.first_payload, row.first_version) == ('{"n":2}', 3, '{"n":1}', 1)
     assert (row.generation, row.continued_at, row.failures) == (2, clock.now(), 0)
@@ -134,6 +137,6 @@ async def test_new_generation_keeps_only_pending_messages_and_message_keys(store
 
 async def test_first_payload_is_kept_only_for_an_idempotency_key(store: Store) -> None:
     claim = await claim_new_run(store)
-    await suspend(store, claim, payload='{"n":2}', version=3)
+    await suspend(store, claim, payload=EncodedPayload('{"n":2}'), version=3)
     row = await read_row(store, claim.run_id)
     assert (row.generation, row.first_payload) == (2, None)

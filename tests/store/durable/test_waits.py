@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.durable import Entry, WaitResult
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.run import Outcome, RunState
 from actorjobs._store.durable.wakeups import signal_waits
 from actorjobs._store.store import Store
@@ -29,7 +30,7 @@ async def test_waits_of_one_transaction_each_take_their_oldest_message(store: St
     messages = [build_message(first.run_id, name, n) for n, name in enumerate("mxmmm")]
     await store.inbox.send(messages[::-1])  # Messages that are sent at the same time are ordered by ID.
     await send(store, second.run_id, value=5)
-    assert (await wait_for(store, first, "earlier", messages=["m"])).result == "0"
+    assert (await wait_for(store, first, "earlier", messages=["m"])).result == Encoded("0")
     requests = [(claim.fence, build_wait(name, messages=["m"])) for claim in (first, second) for name in "ab"]
     results = await store.journal.wait(requests)
     assert [result.entry.result for result in results if isinstance(result, WaitResult)] == ["2", "3", "5", None]
@@ -46,7 +47,7 @@ async def test_wait_takes_only_what_arrived_by_its_deadline(store: Store, clock:
     assert (punctual.source, punctual.result, punctual.hidden_fields) == ("m", "1", '["card","pin"]')
     late = await wait_for(store, claim, "late", is_new=False, **due)
     assert (late.state, late.source) == ("done", None)
-    assert (await wait_for(store, claim, "new", **due)).result == "2"
+    assert (await wait_for(store, claim, "new", **due)).result == Encoded("2")
 
 
 async def test_wait_for_a_run_that_is_missing_or_foreign_fails(store: Store, foreign: Store) -> None:
@@ -63,7 +64,7 @@ async def test_canceled_run_takes_a_message_only_after_it_has_seen_the_cancellat
     await cancel_run(store, claim.run_id)
     request = build_wait(messages=["m"], is_due=True)
     assert await store.journal.wait([(claim.fence, request)]) == [WaitResult(request.entry, is_cancel_requested=True)]
-    assert (await wait_for(store, claim, messages=["m"], is_new=False, is_cancelable=False)).result == "1"
+    assert (await wait_for(store, claim, messages=["m"], is_new=False, is_cancelable=False)).result == Encoded("1")
 
 
 async def test_wait_is_registered_only_while_it_is_pending(store: Store) -> None:

@@ -10,6 +10,7 @@ from sqlalchemy import select
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Fence, release_claim
 from actorjobs._model.durable import Entry, Wait
+from actorjobs._model.encoded import Encoded, EncodedPayload
 from actorjobs._model.lifecycle import Suspension
 from actorjobs._model.poison import POISON_CANDIDATE_THRESHOLD
 from actorjobs._model.run import ErrorInfo, Outcome, RunState
@@ -224,7 +225,7 @@ async def test_forgiven_losses_accumulate(store: Store) -> None:
     claim = replace(await claim_new_run(store, tenant="acme"), lost_attempts=3, forgiven_losses=4)
     await store.attempts.set_losses(claim, 1)
     [stored] = await store.attempts.running(OWNER)
-    assert stored == replace(claim, lost_attempts=1, forgiven_losses=6, payload="null")
+    assert stored == replace(claim, lost_attempts=1, forgiven_losses=6, payload=EncodedPayload("null"))
 
 
 async def test_worker_owns_only_its_running_runs(store: Store) -> None:
@@ -284,6 +285,8 @@ async def test_later_attempt_can_finish_a_pending_step_but_not_change_a_finished
     await record_step(store, first, "pending", state="pending", seq=1)
     await end(store, first, Outcome.LOST)
     [second] = await take(store)
-    entries = [Entry(name, "step", "done", seq, result="2") for seq, name in enumerate(("finished", "pending"))]
+    entries = [
+        Entry(name, "step", "done", seq, result=Encoded("2")) for seq, name in enumerate(("finished", "pending"))
+    ]
     assert list(await store.journal.save([(second.fence, entry) for entry in entries])) == [False, True]
     assert await fetch(store, select(steps.c.result).order_by(steps.c.seq)) == [("1",), ("2",)]

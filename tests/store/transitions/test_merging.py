@@ -10,6 +10,7 @@ from sqlalchemy import select
 
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.durable import Entry, Wait, WaitResult
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.merging import COMMIT
 from actorjobs._model.run import Run, RunState, new_id
 from actorjobs._store.durable.inbox import Message
@@ -92,7 +93,7 @@ async def test_wait_for_an_alias_stays_pending(store: Store, alias: str) -> None
 
 async def test_messages_reach_the_run_before_and_after_the_merge(store: Store, defer: Defer, holder: str) -> None:
     async def send(run_id: str, key: str) -> None:
-        await store.inbox.send([Message(id=new_id(), recipient=run_id, name="comment", value="1", key=key)])
+        await store.inbox.send([Message(id=new_id(), recipient=run_id, name="comment", value=Encoded("1"), key=key)])
 
     deferred = await defer(QUEUED)
     for run_id, key in ((holder, "a"), (deferred, "a"), (deferred, "b")):

@@ -11,6 +11,7 @@ from sqlalchemy import Connection, Table, select
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.durable import Entry, RunKey, Wait
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.lifecycle import RESULT_REJECTED, Suspension
 from actorjobs._model.run import BatchState, Outcome, RunState, new_id
 from actorjobs._store.durable.inbox import Message
@@ -159,7 +160,9 @@ async def test_sweep_delivers_a_message_that_raced_with_the_dispatch_of_its_reci
     wait = Wait(Entry("wait", "wait"), ("approval",), (), is_new=True, is_due=False, is_cancelable=True)
     await store.journal.wait([(recipient.fence, wait)])
     await end(store, recipient, Outcome.SUSPENDED, delay=3600, suspension=Suspension(awaits=("wait",)))
-    message = Message(id=new_id(), recipient=RunKey(job=JOB, key="k"), name="approval", value="1", expires_in=60)
+    message = Message(
+        id=new_id(), recipient=RunKey(job=JOB, key="k"), name="approval", value=Encoded("1"), expires_in=60
+    )
     await store.inbox.send([message])
     await write_row(store, recipient.run_id, idempotency_key="k")
     result = await sweep(store)

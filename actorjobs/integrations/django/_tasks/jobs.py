@@ -26,7 +26,8 @@ from actorjobs._jobs.handler.context import current_context
 from actorjobs._jobs.options.limits import check_limits
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.spec import DEFAULT_PRIORITY, JobOptions, check_job_name
-from actorjobs._jobs.payloads import EncodedPayload, ParametersPayload
+from actorjobs._jobs.payloads import ParametersPayload
+from actorjobs._model.encoded import EncodedPayload
 from actorjobs._model.retry import Retry, sole_error, to_timeout
 from actorjobs._model.run import CancelReason
 from actorjobs._model.unset_fields import UnsetFields

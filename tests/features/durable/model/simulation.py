@@ -27,6 +27,7 @@ from actorjobs._jobs.durable.journal import CANCELED, DONE, FAILED, PENDING, Jou
 from actorjobs._jobs.handler.context import ContextInternals, Signal
 from actorjobs._model import durable as model
 from actorjobs._model.durable import Entry, Snapshot, StepKind, WaitResult
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.lifecycle import AttemptResult, Pause, PauseResult
 from actorjobs._model.run import CancelReason
 from actorjobs._runtime.inline.perform import LocalBackend
@@ -266,7 +267,7 @@ class Simulation:
             case aj.Cancel():
                 return aj.RunState.CANCELED, None
             case AttemptResult(outcome=aj.types.Outcome.SUCCEEDED):
-                return aj.RunState.SUCCEEDED, orjson.loads(result.value or "")
+                return aj.RunState.SUCCEEDED, result.value.value
             case AttemptResult(permanent=True, error=aj.types.ErrorInfo(name="StepFailed", message=message)):
                 failed = (name for name, entry in self.entries.items() if entry.state == FAILED)
                 return aj.RunState.DEAD_LETTERED, next((name for name in failed if repr(name) in message), message)
@@ -397,7 +398,9 @@ class _Attempt:
             value = await self.journal.run(lambda: interpret(program, _Operations(self)))
         except BaseException as error:
             return error
-        return AttemptResult(outcome=aj.types.Outcome.SUCCEEDED, value=orjson.dumps(value, default=repr).decode())
+        return AttemptResult(
+            outcome=aj.types.Outcome.SUCCEEDED, value=Encoded(orjson.dumps(value, default=repr).decode())
+        )
 
     def notify(self, signal: Signal) -> None:
         self._signals.add(signal)
@@ -478,7 +481,7 @@ class _Attempt:
             sent_at = simulation.inbox.get(entry.name)
             if not (wait.is_cancelable and simulation.is_cancel_requested):
                 if sent_at is not None and (entry.due_at is None or sent_at <= entry.due_at):
-                    entry = entry._replace(state=DONE, source=wait.messages[0], result=f'"{wait.messages[0]}"')
+                    entry = entry._replace(state=DONE, source=wait.messages[0], result=Encoded(f'"{wait.messages[0]}"'))
                 elif wait.is_due:
                     entry = entry._replace(state=DONE)
             if entry.state == DONE and simulation.is_cancel_requested:

@@ -22,6 +22,7 @@ from alembic.migration import MigrationContext
 from sqlalchemy import Connection, create_engine, event, text
 from sqlalchemy.orm import Session
 
+from actorjobs._model.encoded import Encoded
 from actorjobs._model.run import Accepted, RunState
 from actorjobs._store.backends.registry import parse_url
 from actorjobs._store.backends.sqlite import database as sqlite
@@ -176,7 +177,7 @@ async def test_locked_file_raises_unavailable_in_callers_transaction(
     [run_id] = await insert_runs(store, envelope())
     with closing(other_writer(sqlite_url)):
         with Session(engine) as session, pytest.raises(StoreUnavailable, match="locked"):
-            await store.inbox.send_in(Message(id=run_id, recipient=run_id, name="m", value="1"), session)
+            await store.inbox.send_in(Message(id=run_id, recipient=run_id, name="m", value=Encoded("1")), session)
         with engine.connect() as connection, pytest.raises(StoreUnavailable, match="locked"):
             store.dispatches.insert_in_sync([envelope()], connection)
     engine.dispose()
@@ -201,7 +202,7 @@ async def test_deferred_transaction_takes_the_write_lock_before_reading(
     for run_id in run_ids:  # Only the first transaction of an engine reads the database's identity.
         with engine.begin() as connection:
             connection.exec_driver_sql(begin)
-            await store.inbox.send_in(Message(id=run_id, recipient=run_id, name="m", value="1"), connection)
+            await store.inbox.send_in(Message(id=run_id, recipient=run_id, name="m", value=Encoded("1")), connection)
     with engine.connect() as connection:
         assert connection.scalar(text("SELECT count(*) FROM actorjobs_messages")) == 2
     engine.dispose()

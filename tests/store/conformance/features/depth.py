@@ -56,7 +56,7 @@ class Reconciling(StoreFixtures):
         assert await store.depth.count_startable(QUEUE) == 4
         claims = await claim_runs(store)
         assert await store.depth.count_startable(QUEUE) == 0
-        await end(store, next(claim for claim in claims if claim.payload == '{"customer_id":1}'))
+        await end(store, next(claim for claim in claims if claim.payload.text == '{"customer_id":1}'))
         assert await store.depth.count_startable(QUEUE) == 1
 
     async def test_shared_limit_is_counted_once_across_partitions(self, store: Store) -> None:
