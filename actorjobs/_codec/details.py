@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 import orjson
 
-from actorjobs._codec.fields_set import restore_omitted, restore_unset
+from actorjobs._codec.fields_set import restore_omitted, restore_unset, walk_models
 from actorjobs._codec.round_trip import walk_schema
 from actorjobs._codec.time_zones import restore_zones
 from actorjobs._model.marks import Path, group_omitted, is_omitted
@@ -49,11 +49,14 @@ class WithoutDefaults:
                     self._removed[path, name] = objects[path].pop(name)
         self.text = orjson.dumps(value)
 
-    def is_completed_by(self, written: Any) -> bool:
-        """Return `True` if the validated value, given as JSON, has the removed values as its defaults."""
-        objects = dict(walk_objects(written))
+    def is_completed_by(self, value: object, written: object) -> bool:
+        """Return `True` if the models in the validated value, whose JSON is `written`, have the removed defaults."""
+        objects = {path: members for path, members, _ in walk_models(value, written)}
         # The reader's model may no longer have the field.
-        return all(objects.get(path, {}).get(name, value) == value for (path, name), value in self._removed.items())
+        return all(
+            path in objects and objects[path].get(name, default) == default
+            for (path, name), default in self._removed.items()
+        )
 
 
 def _find_needed_defaults(schema: Any) -> set[str]:

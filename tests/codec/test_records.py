@@ -88,6 +88,11 @@ def test_reader_may_have_gained_or_lost_a_field_but_not_changed_a_rejected_defau
         codec(changed).decode(stored)
 
 
+def test_unset_fields_are_not_removed_from_a_dict() -> None:
+    with pytest.raises(PayloadInvalid):
+        codec(dict[str, str]).decode(codec(Patch).encode_payload(Patch()))
+
+
 def test_omitted_null_is_refused_if_its_default_differs() -> None:
     with pytest.raises(PayloadInvalid, match=r"payload\.country would arrive with a different value"):
         codec(Sparse).encode_payload(Sparse(country=None))
