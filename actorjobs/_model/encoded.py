@@ -17,7 +17,7 @@ from actorjobs._model.marks import compute_checksum
 from actorjobs._model.unset_fields import UnsetFields, carry_unset
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)  # Like `record`, because every run creates these.
 class Encoded:
     """A result, a step result, or a message."""
 
@@ -42,7 +42,7 @@ class Encoded:
         return UnsetFields.bind(record, self.text) if checksum == _sign(record, self.value) else None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)
 class EncodedPayload(Encoded):
     """A payload, whose details are the `unset_fields` of its envelope, and have no checksum."""
 
