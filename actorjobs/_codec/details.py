@@ -9,14 +9,16 @@ import orjson
 from actorjobs._codec.fields_set import restore_omitted, restore_unset, walk_models
 from actorjobs._codec.round_trip import walk_schema
 from actorjobs._codec.time_zones import restore_zones
-from actorjobs._model.marks import Path, group_omitted, is_omitted
+from actorjobs._model.marks import Path, is_omitted
 from actorjobs._model.unset_fields import UnsetFields, walk_objects
 
 T = TypeVar("T")
 
 
-def apply_record(value: T, record: UnsetFields) -> T:
+def apply_record(value: T, record: UnsetFields, *, may_parse: bool = False) -> T:
     """Return a value that has just been decoded, as it was sent. It may be changed in place.
+
+    For `may_parse`, see `restore_zones`.
 
     Raises:
         PayloadInvalid: The bitmap is malformed, or has more bits than the JSON has keys.
@@ -25,8 +27,9 @@ def apply_record(value: T, record: UnsetFields) -> T:
     restore_unset(value, record, written)
     if not (marks := record.read_marks(written)):
         return value
-    restore_omitted(value, written, group_omitted(marks))
-    restored: T = restore_zones(value, written, {path: zone for path, zone in marks.items() if not is_omitted(path)})
+    restore_omitted(value, written, marks)
+    zones = {path: zone for path, zone in marks.items() if not is_omitted(path)}
+    restored: T = restore_zones(value, written, zones, may_parse=may_parse)
     return restored
 
 

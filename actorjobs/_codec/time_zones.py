@@ -39,8 +39,11 @@ def find_zones(value: object, written: object) -> dict[Path, str]:
     return zones
 
 
-def restore_zones(value: Any, written: object, zones: Marks) -> Any:
-    """Return a value that has just been decoded from `written`, with its zones. It may be changed in place."""
+def restore_zones(value: Any, written: object, zones: Marks, *, may_parse: bool) -> Any:
+    """Return a value that has just been decoded from `written`, with its zones. It may be changed in place.
+
+    `may_parse` means that some validator receives text, which it may have parsed itself.
+    """
     if not zones:
         return value
     loaded = {name: _load_zone(name) for name in set(zones.values())}
@@ -51,12 +54,11 @@ def restore_zones(value: Any, written: object, zones: Marks) -> Any:
             return moment
         if isinstance(moment, time):  # It has no date, so it was written with an offset only if that never changes.
             return moment.replace(tzinfo=zone) if moment.utcoffset() in {None, zone.utcoffset(None)} else moment
-        # Pydantic parses an offset as `TzInfo`, and `fromisoformat` as `timezone`. A validator that
-        # converts the time also returns a `timezone`, but then the offset differs from the zone's.
-        if not isinstance(moment.tzinfo, TzInfo | timezone):
-            return moment
-        moved = _move_to_zone(moment, zone)
-        return moved if isinstance(moment.tzinfo, TzInfo) or moved.utcoffset() == moment.utcoffset() else moment
+        if isinstance(moment.tzinfo, TzInfo):  # Pydantic has parsed the offset.
+            return _move_to_zone(moment, zone)
+        # `fromisoformat` returns a `timezone` with the same offset. Anything else is the choice of a validator.
+        moved = _move_to_zone(moment, zone) if may_parse and isinstance(moment.tzinfo, timezone) else moment
+        return moved if moved.utcoffset() == moment.utcoffset() else moment
 
     return _convert_datetimes(value, written, (), restore)
 

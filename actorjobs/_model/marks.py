@@ -5,8 +5,8 @@ positions in `walk_nodes`, so it contains no values, and no keys other than fiel
 
 The first stream has the name of each zone, with the positions of its datetimes. It starts with a
 checksum of those datetimes, and the record is ignored if they were changed without it. The second
-has the name of each omitted field, with the positions of its objects. Release 0.3.0 reads only
-the first.
+has each omitted field, as in `NoneType:phone`, with the positions of its objects. Release 0.3.0
+reads only the first.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import orjson
 
 Path: TypeAlias = tuple[str | int, ...]
 Marks: TypeAlias = Mapping[Path, str]
-"""The name of each datetime's zone, and `""` for each omitted field, by path."""
+"""The name of each datetime's zone, and the name of the type of each omitted field's empty value, by path."""
 
 AS_KEY: Final = -1
 """The last part of a path that leads to the key of an object's member, instead of its value."""
@@ -44,7 +44,7 @@ def encode_marks(marks: Marks, value: Any) -> str:
             zones.setdefault(marks[path], []).append(position)
             datetimes.append(node)
         for name in omitted_names.get(path, ()):
-            omitted.setdefault(name, []).append(position)
+            omitted.setdefault(f"{marks[*path, name, OMITTED]}:{name}", []).append(position)
     raw = zlib.compress(orjson.dumps([compute_checksum(datetimes), _to_gaps(zones)]))
     if omitted:
         raw += zlib.compress(orjson.dumps(_to_gaps(omitted)))
@@ -70,8 +70,8 @@ def decode_marks(text: str, value: Any, value_size: int) -> dict[Path, str]:
         if position in zones:
             marks[path] = zones[position][-1]
             datetimes.append(node)
-        for name in omitted.get(position, ()):
-            marks[*path, name, OMITTED] = ""
+        for kind, _, name in (field.partition(":") for field in omitted.get(position, ())):
+            marks[*path, name, OMITTED] = kind
     return marks if compute_checksum(datetimes) == checksum else {}
 
 

@@ -107,12 +107,16 @@ def test_omitted_fields_follow_the_only_stream_that_the_previous_release_reads()
     assert read_first_stream(Sparse(at=AT, phone=None)) == read_first_stream(Sparse(at=AT))
 
 
-def test_omitted_field_stays_set_after_an_edit_unless_its_item_may_have_moved() -> None:
-    edited = codec(Sparse).encode_payload(Sparse(phone=None)).with_text('{"country":"FR"}')
-    assert codec(Sparse).decode(edited).model_fields_set == {"phone", "country"}
+def test_omitted_field_stays_set_only_in_an_unchanged_object() -> None:
     items = codec(list[Sparse])
-    stored = items.encode_payload([Sparse(phone=None), Sparse(country="FR")])
-    assert items.decode(stored.with_text('[{"country":"FR"}]'))[0].model_fields_set == {"country"}
+    stored = items.encode_payload([Sparse(phone=None), Sparse(phone=None)])
+    edited = items.decode(stored.with_text('[{"country":"DE"},{"country":"FR"}]'))
+    assert [item.model_fields_set for item in edited] == [{"phone"}, {"country"}]
+
+
+def test_omitted_null_does_not_set_another_default() -> None:
+    other = codec(create_model("Counted", phone=(int, 0)))
+    assert other.decode(codec(Sparse).encode_payload(Sparse(phone=None))).model_fields_set == set()
 
 
 @pytest.mark.parametrize("fields", [(), ("", "at", "phone", "tags", "country")])
@@ -124,6 +128,8 @@ def test_omitted_field_stays_set_in_the_next_link(fields: tuple[str, ...]) -> No
 def test_validator_that_converts_a_datetime_keeps_its_choice() -> None:
     in_utc = codec(Annotated[datetime, PlainValidator(lambda text: datetime.fromisoformat(text).astimezone(UTC))])
     assert in_utc.decode(in_utc.encode_result(AT)).tzinfo is UTC
+    in_utc = codec(Annotated[datetime, AfterValidator(lambda moment: moment.astimezone(UTC))])
+    assert in_utc.decode(codec(datetime).encode_result(AT.replace(tzinfo=ZoneInfo("Europe/London")))).tzinfo is UTC
 
 
 @pytest.mark.skipif(not hasattr(pydantic_core, "MISSING"), reason="Pydantic has no MISSING before 2.12.")
@@ -148,3 +154,5 @@ def test_numpy_integers_are_exact() -> None:
         (dict[str, int], {"id": scalar}, {"id": number}),
     ):
         assert codec(annotation).conform(value) == expected
+    packed = codec(Annotated[bytes, PlainValidator(lambda items: items.tobytes())])
+    assert packed.conform(numpy.array([1, 2], dtype="uint8")) == b"\1\2"

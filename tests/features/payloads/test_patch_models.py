@@ -32,6 +32,11 @@ async def echo(patch: Contact) -> Contact:
     return patch
 
 
+@aj.job("patch:unique", retries=0, unique=aj.Unique(["id"]))
+async def echo_unique(patch: Contact) -> Contact:
+    return patch
+
+
 @aj.job("patch:first", retries=0)
 def take_first(patches: list[Contact], note: str = "") -> Contact:
     return patches[0]
@@ -61,7 +66,9 @@ async def collect(ctx: aj.DurableContext) -> list[Contact]:
 @pytest.fixture(params=["plaintext", pytest.param("encrypted", marks=pytest.mark.slow)])
 async def runtime(every_url: str, request: pytest.FixtureRequest) -> AsyncGenerator[aj.Runtime]:
     keys = aj.Keys(aj.Keys.generate()) if request.param == "encrypted" else None
-    async with aj.Runtime(store=every_url, jobs=[echo, take_first, echo_chunk, collect], encryption=keys) as runtime:
+    async with aj.Runtime(
+        store=every_url, jobs=[echo, echo_unique, take_first, echo_chunk, collect], encryption=keys
+    ) as runtime:
         yield runtime
 
 
@@ -78,7 +85,7 @@ async def test_payloads_and_results(runtime: aj.Runtime) -> None:
         await take_first.options(tenant="globex").dispatch([PATCH]),
         await runtime.dispatch(copied),
         await runtime.dispatch(runtime.envelope("patch:first", {"patches": [PATCH]})),
-        await aj.chain(take_first.step([PATCH]), echo.step(), echo.step()).dispatch(),
+        await aj.chain(take_first.step([PATCH]), echo.step(), echo_unique.step()).dispatch(),
         *await runtime.dispatch_many(echo_chunk.envelopes([PATCH, PATCH])),
     )
     async with AsyncSession(runtime.store.engine) as session, session.begin():
@@ -97,7 +104,11 @@ async def test_replays_and_edits(runtime: aj.Runtime) -> None:
     await run.result()
     replay = await runtime.runs.replay(run.id, again=True)
     await check_as_sent(replay)
-    await check_as_sent(await runtime.runs.replay(replay.id, payload=(await run.run()).payload | {"id": 8}, again=True))
+    await check_as_sent(await runtime.runs.replay(replay.id, payload=(await run.run()).payload, again=True))
+    other = await echo.dispatch(PATCH)
+    await other.result()
+    edited = await runtime.runs.replay(other.id, payload=(await other.run()).payload | {"id": 8}, again=True)
+    assert (await edited.result()).model_fields_set == {"id"}
 
 
 @pytest.mark.slow
