@@ -114,6 +114,11 @@ def test_omitted_field_stays_set_only_in_an_unchanged_object() -> None:
     assert [item.model_fields_set for item in edited] == [{"phone"}, {"country"}]
 
 
+def test_excluded_field_that_was_cleared_arrives_as_set() -> None:
+    model = create_model("Excluded", note=(str | None, Field(None, exclude=True)))
+    assert codec(model).decode(codec(model).encode_payload(model(note=None))).model_fields_set == {"note"}
+
+
 def test_omitted_null_does_not_set_another_default() -> None:
     other = codec(create_model("Counted", phone=(int, 0)))
     assert other.decode(codec(Sparse).encode_payload(Sparse(phone=None))).model_fields_set == set()
