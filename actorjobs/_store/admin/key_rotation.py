@@ -134,7 +134,7 @@ class Rotator:
     def _convert(self, job: str, owner: str, column: str, stored: str) -> str | None:
         """Return the new stored value, or `None` to leave it unchanged."""
         if column == "unset_fields":
-            record = convert_marks(stored, lambda zones: self._convert(job, owner, "", zones) or zones)
+            record = convert_marks(stored, lambda marks: self._convert(job, owner, "", marks) or marks)
             return None if record == stored else record
         text = self._cipher.decrypt(owner, stored)
         if is_encrypted(text):
