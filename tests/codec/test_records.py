@@ -83,7 +83,7 @@ def test_reader_may_have_gained_or_lost_a_field_but_not_changed_a_rejected_defau
     stored = codec(Patch).encode_payload(Patch())
     newer = create_model("Newer", email=(Lowercase, None), added=(int, 1))
     assert codec(newer).decode(stored).model_fields_set == set()
-    changed = create_model("Changed", email=(Lowercase, "nobody"))
+    changed = create_model("Changed", email=(Lowercase, "unknown"))
     with pytest.raises(PayloadInvalid):
         codec(changed).decode(stored)
 
