@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from actorjobs._model.claims import NextAttempt
 from actorjobs._model.durable import Entry, WaitResult
-from actorjobs._model.encoded import Encoded
+from actorjobs._model.encoded import Encoded, get_text
 from actorjobs._model.run import Outcome, RunState
 from actorjobs._store.durable.wakeups import signal_waits
 from actorjobs._store.store import Store
@@ -33,7 +33,12 @@ async def test_waits_of_one_transaction_each_take_their_oldest_message(store: St
     assert (await wait_for(store, first, "earlier", messages=["m"])).result == Encoded("0")
     requests = [(claim.fence, build_wait(name, messages=["m"])) for claim in (first, second) for name in "ab"]
     results = await store.journal.wait(requests)
-    assert [result.entry.result for result in results if isinstance(result, WaitResult)] == ["2", "3", "5", None]
+    assert [get_text(result.entry.result) for result in results if isinstance(result, WaitResult)] == [
+        "2",
+        "3",
+        "5",
+        None,
+    ]
     assert [item.received_by for item in await store.inbox.list_for_run(first.run_id)] == ["earlier", None, *"ab", None]
 
 
@@ -44,7 +49,7 @@ async def test_wait_takes_only_what_arrived_by_its_deadline(store: Store, clock:
     await clock.advance(1)
     await send(store, claim.run_id, value=2)
     punctual = await wait_for(store, claim, "punctual", is_new=False, hidden_fields='["card"]', **due)
-    assert (punctual.source, punctual.result, punctual.hidden_fields) == ("m", "1", '["card","pin"]')
+    assert (punctual.source, get_text(punctual.result), punctual.hidden_fields) == ("m", "1", '["card","pin"]')
     late = await wait_for(store, claim, "late", is_new=False, **due)
     assert (late.state, late.source) == ("done", None)
     assert (await wait_for(store, claim, "new", **due)).result == Encoded("2")
