@@ -33,7 +33,7 @@ NOT_SIMULATED = {
     "Changes only the audit log.": "Audit.purge Audit.record",
     "Is an override that waives the guarantees for the selected runs.": """
         Runs.replay(again) Runs.replay(force) Runs.replay_many(again) Runs.replay_many(force)
-        Runs.retry(force) Runs.retry_many(force) Runs.cancel_many(force)
+        Runs.retry(force) Runs.retry_many(force) Runs.cancel_many(force) Batches.retry(force)
     """,
     "Applies only to a schedule that is declared in code.": "Schedules.delete(force)",
     "Calls Runs.send from a thread.": "Runs.send_sync",

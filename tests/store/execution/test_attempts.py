@@ -91,7 +91,7 @@ async def test_claims_and_progress_are_encrypted_only_at_rest(stores: Stores, ev
     await end(store, claim, Outcome.FAILED)
     assert "secret" not in str(await read_row(store, claim.run_id))
     [again] = await take(store)
-    assert (again.payload, again.checkpoint) == ('"secret"', '"secret"')
+    assert (again.payload.text, again.checkpoint) == ('"secret"', '"secret"')
 
 
 # Settlements
