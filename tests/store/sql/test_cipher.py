@@ -60,4 +60,5 @@ def test_value_is_encrypted_once_if_any_job_requires_it(cipher: Cipher) -> None:
 def test_claims_and_their_followers_are_decrypted(cipher: Cipher, name: str) -> None:
     first, follower = (new_claims(run, **{name: cipher.encrypt("secret", run, run)})[0] for run in "ab")
     [first] = cipher.decrypt_claims(ClaimResult(claims=[replace(first, followers=(follower,))])).claims
-    assert [getattr(claim, name) for claim in (first, *first.followers)] == ["a", "b"]
+    expected = [getattr(new_claims(run, **{name: run})[0], name) for run in "ab"]
+    assert [getattr(claim, name) for claim in (first, *first.followers)] == expected
