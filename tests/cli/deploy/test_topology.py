@@ -47,4 +47,4 @@ def test_queue_is_deleted_if_nothing_was_rejected(cli: Cli, topology: Topology) 
 
 def test_show_lists_the_resources_of_workers(cli: Cli, topology: Topology) -> None:
     _, output, _ = cli("topology", "show")
-    assert f"exchange {topology.workers} " in output
+    assert f"queue {topology.workers} " in output
