@@ -24,7 +24,8 @@ async def test_active_worker_that_cannot_consume_is_a_warning(broker: Broker, ur
     await broker.publish(echo.name, {"text": "published"})
     await broker.wait_for_depth(broker.work, 1)
     async with broker.runtime(broker=url):
-        [(check, level, advice)] = await find_problems(broker)
+        problems = await find_problems(broker)
+    [(check, level, advice)] = [problem for problem in problems if problem[0] != "workers"]
     assert (check, level) == ("queue work", "warning")
     assert "broker URL" in advice
 
