@@ -185,7 +185,7 @@ async def test_repeated_chain_joins_a_batch(harness: JobHarness) -> None:
 async def test_purge_of_a_canceled_chain_reads_no_other_runs(any_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with opening(any_url) as open_store:
         store = await open_store("default", aj.VirtualClock())
-        run_ids = await add_runs(store, TABLE_SIZE, state="canceled")
+        run_ids = await add_runs(store, TABLE_SIZE, state="canceled", is_intermediate=True)
         edges = [{"depends_on_id": first, "dependent_id": second} for first, second in pairwise(run_ids)]
         await add_rows(store, dependencies, edges)
         await forbid_scans(store, monkeypatch)
