@@ -22,6 +22,7 @@ from pydantic import BaseModel, RootModel, computed_field
 from actorjobs import _codec as codec
 from actorjobs._codec import LIMITS, MAX_DEPTH, MAX_SIZE, TypeCodec
 from actorjobs._codec.size_limits import SizeLimits
+from actorjobs._model.encoded import EncodedPayload
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
 
 SECRET = "s3cr3t-hunter2"
@@ -352,7 +353,7 @@ def test_batch_is_encoded_like_its_values() -> None:
         def dollars(self) -> float:
             return self.cents / 100
 
-    assert TypeCodec(Price, what="payload").encode_many([Price(cents=1)])[0].text == '{"cents":1}'
+    assert TypeCodec(Price, what="payload").encode_many([Price(cents=1)]) == [EncodedPayload('{"cents":1}')]
 
 
 def test_schema_error_without_a_message_is_named() -> None:

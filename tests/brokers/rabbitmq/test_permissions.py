@@ -322,7 +322,7 @@ async def test_denied_inspection_names_the_permission_to_grant(
             pass
     message = str(caught.value)
     assert "ACTORJOBS_BROKER_DECLARE" not in message
-    assert ("write access" if "REFUSED" in message else "topology apply") in message
+    assert ("Grant this user write access" if "REFUSED" in message else "topology apply") in message
 
 
 def test_verify_needs_no_configure_permission(node: Node) -> None:

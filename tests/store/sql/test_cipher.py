@@ -12,6 +12,7 @@ import pytest
 import actorjobs as aj
 from actorjobs._codec.encryption import check_decrypted, is_encrypted
 from actorjobs._model.claims import ClaimResult
+from actorjobs._model.encoded import EncodedPayload
 from actorjobs._store.sql.cipher import CORRUPT, Cipher
 from actorjobs.errors import EncryptionKeyMissing
 from tests.support.engine import new_claims
@@ -60,5 +61,5 @@ def test_value_is_encrypted_once_if_any_job_requires_it(cipher: Cipher) -> None:
 def test_claims_and_their_followers_are_decrypted(cipher: Cipher, name: str) -> None:
     first, follower = (new_claims(run, **{name: cipher.encrypt("secret", run, run)})[0] for run in "ab")
     [first] = cipher.decrypt_claims(ClaimResult(claims=[replace(first, followers=(follower,))])).claims
-    expected = [getattr(new_claims(run, **{name: run})[0], name) for run in "ab"]
+    expected = [EncodedPayload("a"), EncodedPayload("b")] if name == "payload" else ["a", "b"]
     assert [getattr(claim, name) for claim in (first, *first.followers)] == expected
