@@ -55,12 +55,12 @@ def decode_marks(text: str, value: Any, value_size: int) -> dict[Path, str]:
     """Return the marks of a JSON value, or none if the record is malformed, encrypted, or for another value."""
     if not text:
         return {}
-    max_bytes = _MAX_EXPANSION * value_size + _MAX_NAMES_BYTES  # A publisher could send a decompression bomb.
     try:
+        # A publisher could send a decompression bomb.
         first = zlib.decompressobj()
-        checksum, gaps = orjson.loads(first.decompress(b64decode(text, validate=True), max_bytes))
+        checksum, gaps = orjson.loads(first.decompress(b64decode(text, validate=True), value_size + _MAX_NAMES_BYTES))
         zones = _read_gaps(gaps)
-        second = zlib.decompressobj().decompress(first.unused_data, max_bytes)
+        second = zlib.decompressobj().decompress(first.unused_data, _MAX_EXPANSION * value_size + _MAX_NAMES_BYTES)
         omitted = _read_gaps(orjson.loads(second or b"{}"))
     except (LookupError, TypeError, ValueError, zlib.error):
         return {}
