@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Any, TypeVar
 
 import orjson
@@ -40,10 +41,9 @@ class WithoutDefaults:
     is generated, or that selects a member of a union, must stay in the JSON unless it is empty.
     """
 
-    def __init__(self, record: UnsetFields, schema: Any) -> None:
+    def __init__(self, record: UnsetFields, needed: Container[str]) -> None:
         value = orjson.loads(record.payload_json)
         objects = dict(walk_objects(value))
-        needed = _find_needed_defaults(schema)
         self._removed: dict[tuple[Path, str], object] = {}
         for path, names in record.read_names(value).items():
             for name in names:
@@ -62,7 +62,8 @@ class WithoutDefaults:
         )
 
 
-def _find_needed_defaults(schema: Any) -> set[str]:
+def find_needed_defaults(schema: Any) -> set[str]:
+    """Return the names of the fields that `WithoutDefaults` must keep."""
     names: set[str] = set()
     for node in walk_schema(schema):
         if isinstance(node.get("discriminator"), str):

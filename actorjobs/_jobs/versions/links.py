@@ -110,9 +110,9 @@ def explain_dropped_result(input_fields: Sequence[str] | str, result: str | None
 
 def add_defaults(payload: EncodedPayload, defaults: Mapping[str, Any]) -> EncodedPayload:
     """Return a payload with the defaults of its absent fields, which stay unset."""
-    if not defaults or not isinstance(payload.value, dict):
+    if not defaults or not isinstance(value := payload.value, dict):
         return payload
-    given: dict[str, Any] = payload.value
+    given = cast("dict[str, Any]", value)
     record = payload.read_record()
     marks = {} if record is None else record.read_marks(given)
     unset = {} if record is None else record.read_names(given)
