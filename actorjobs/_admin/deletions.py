@@ -7,23 +7,12 @@ from contextlib import suppress
 from dataclasses import replace
 
 from actorjobs._admin.audit import describe_override
-from actorjobs._admin.bulk import (
-    BulkResult,
-    ItemResult,
-    Plan,
-)
+from actorjobs._admin.bulk import BulkResult, ItemResult, Plan
 from actorjobs._admin.command import Command
-from actorjobs._admin.filters import (
-    authorize_listing,
-    check_string,
-)
-from actorjobs._model.run import (
-    Run,
-)
+from actorjobs._admin.filters import authorize_listing, check_string
+from actorjobs._model.run import Run
 from actorjobs._support.text import plural
-from actorjobs.errors import (
-    ValueRejected,
-)
+from actorjobs.errors import ValueRejected
 
 
 class Deletions(Command):

@@ -12,16 +12,10 @@ from typing import Any, NamedTuple
 from pydantic import BaseModel
 
 from actorjobs._admin.audit import describe_override
-from actorjobs._admin.bulk import (
-    BulkResult,
-    ItemResult,
-    Plan,
-)
+from actorjobs._admin.bulk import BulkResult, ItemResult, Plan
 from actorjobs._admin.chains import Chains
 from actorjobs._admin.command import Command
-from actorjobs._admin.filters import (
-    check_string,
-)
+from actorjobs._admin.filters import check_string
 from actorjobs._admin.notes import CommandNotes
 from actorjobs._admin.retries import RefusedTicks, Retries
 from actorjobs._codec import LIMITS, clip
@@ -45,13 +39,7 @@ from actorjobs._store.search.filters import Selection
 from actorjobs._store.store import Store
 from actorjobs._support.clock import seconds
 from actorjobs._support.sequences import batched
-from actorjobs.errors import (
-    ActorJobsError,
-    PolicyDenied,
-    RunNotFound,
-    RunStateConflict,
-    StoreUnavailable,
-)
+from actorjobs.errors import ActorJobsError, PolicyDenied, RunNotFound, RunStateConflict, StoreUnavailable
 
 MAX_CONCURRENT_REPLAYS = 50
 

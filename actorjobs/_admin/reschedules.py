@@ -7,29 +7,16 @@ from dataclasses import replace
 from datetime import datetime
 
 from actorjobs._admin.audit import describe_override
-from actorjobs._admin.bulk import (
-    BulkResult,
-    ItemResult,
-    Plan,
-    RunChange,
-)
+from actorjobs._admin.bulk import BulkResult, ItemResult, Plan, RunChange
 from actorjobs._admin.command import Command
-from actorjobs._admin.filters import (
-    check_string,
-    to_utc,
-)
+from actorjobs._admin.filters import check_string, to_utc
 from actorjobs._admin.notes import CommandNotes
 from actorjobs._jobs.dispatch.signature import check_start
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.principal import principal_name
 from actorjobs._model.retry import find_deadline_start
-from actorjobs._model.run import (
-    Run,
-)
-from actorjobs.errors import (
-    InvalidOption,
-    RunNotFound,
-)
+from actorjobs._model.run import Run
+from actorjobs.errors import InvalidOption, RunNotFound
 
 
 class Reschedules(Command):

@@ -29,10 +29,7 @@ from actorjobs._store.dependencies.links import (
 from actorjobs._store.dependencies.successors import follow_successors
 from actorjobs._store.dependencies.unmet import BLOCKED_IDS, fetch_unmet
 from actorjobs._store.reports import Dependency
-from actorjobs._store.schema.tables import (
-    batches,
-    dependencies,
-)
+from actorjobs._store.schema.tables import batches, dependencies
 
 _DEPENDENCIES = (
     select(

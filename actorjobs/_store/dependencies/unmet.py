@@ -8,18 +8,9 @@ from dataclasses import dataclass
 from sqlalchemy import Connection, or_, select
 
 from actorjobs._model.run import BatchState, RunState
-from actorjobs._store.dependencies.graph import (
-    IS_BLOCKED,
-    IS_DECLARED,
-    WITH_UPSTREAM,
-    upstream_runs,
-)
+from actorjobs._store.dependencies.graph import IS_BLOCKED, IS_DECLARED, WITH_UPSTREAM, upstream_runs
 from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import (
-    batches,
-    dependencies,
-    runs,
-)
+from actorjobs._store.schema.tables import batches, dependencies, runs
 from actorjobs._store.schema.typed_row import TypedRow
 
 BLOCKED_IDS = (
