@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import asdict, replace
 from functools import cache
 
@@ -20,8 +21,13 @@ def metadata_to_row(metadata: WorkerMetadata) -> dict[str, str | None]:
     return {
         "metadata": encode(asdict(metadata), what="the worker's metadata", limit=MAX_METADATA_BYTES),
         "schedules": metadata.schedules_digest,
-        "queues": f" {' '.join(metadata.queues)} ",
+        "queues": join_queues(metadata.queues),
     }
+
+
+def join_queues(names: Iterable[str]) -> str:
+    """Return the value of the `queues` column. Release 0.3.0 searches it for a name between spaces."""
+    return f" {' '.join(names)} "
 
 
 @cache
