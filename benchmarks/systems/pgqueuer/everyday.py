@@ -59,7 +59,7 @@ async def key() -> None:
     await application.serve_async(request)
 
 
-async def tx() -> None:
+async def asyncpg() -> None:
     async def request(number: int | None) -> None:
         async with connection.transaction():
             await connection.execute(INSERT_ORDER)
@@ -70,6 +70,5 @@ async def tx() -> None:
     await application.serve_async(request)
 
 
-# PgQueuer has one kind of deduplication, and its transactions are always on a raw connection.
+# PgQueuer has one kind of deduplication.
 unique = key
-asyncpg = tx
