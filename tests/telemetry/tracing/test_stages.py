@@ -1,4 +1,4 @@
-"""A traced dispatch yields to other tasks before it starts its span."""
+"""Traced dispatches and attempts yield to other tasks between their stages."""
 
 from __future__ import annotations
 
@@ -21,3 +21,12 @@ async def test_dispatch_that_has_begun_is_stored_although_the_runtime_closes(tra
     handle = await dispatching
     async with runtime.client():
         assert [run.id for run in await runtime.runs.list()] == [handle.id]
+
+
+async def test_bulk_dispatch_does_not_overtake_an_earlier_one(traces: Traces, tmp_path: Path) -> None:
+    @aj.job("staged:latest", unique=aj.Unique(by=["account"], on_conflict="replace"))
+    async def latest(account: int, version: str) -> None: ...
+
+    async with traces.runtime(f"sqlite:///{tmp_path}/runs.db", latest).client() as client:
+        await asyncio.gather(latest.dispatch(1, "old"), client.dispatch_many([latest.envelope(1, "new")]))
+        assert [run.payload["version"] for run in await client.runs.list()] == ["new"]
