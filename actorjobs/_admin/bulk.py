@@ -407,7 +407,7 @@ class Bulk:
         Raises:
             PolicyDenied: The policy does not allow listing these runs.
         """
-        where = await authorize_listing(self._guard, plan.where)
+        where = await authorize_listing(self._guard, plan.where, is_search=plan.has_filter)
         plan = replace(plan, where=where)
         tally = _Tally(action, apply, reason)
         if plan.dry_run:

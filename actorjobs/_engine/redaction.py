@@ -13,7 +13,8 @@ from actorjobs.errors import PayloadInvalid
 
 def build_output_redactor(claim: Claim) -> Redactor:
     """Return a redactor for an error from which the executor has removed the secret fields."""
+    texts = claim.payload.text, claim.constructor_args, claim.meta, claim.checkpoint
     contents: list[Any] = []
     with suppress(PayloadInvalid):  # The attempt itself reports this error.
-        contents = [codec.decode(text) for text in (claim.payload.text, claim.constructor_args) if text]
+        contents = [codec.decode(text) for text in texts if text]
     return Redactor(frozenset(), inferred=Redactor(frozenset(), *contents).inferred)

@@ -8,6 +8,7 @@ from starlette.requests import Request
 
 from actorjobs._model.principal import Via
 from actorjobs.web._auth.permissions import User, get_scope
+from actorjobs.web._cache import RequestCache
 from actorjobs.web._data import AppState, Queries
 from actorjobs.web._http import read_form
 from actorjobs.web._render.form_state import PageForms
@@ -40,7 +41,7 @@ class RequestContext:
         self.user = user
         self.scope = get_scope(user)
         self.has_session = has_session
-        self.data = Queries(state.runtime, state.cache, self.scope)
+        self.data = Queries(state.runtime, RequestCache(state.cache), self.scope)
         self.redactor = UserRedactor(state, self.data, user)
         self.forms = forms or PageForms()
         self.render = Renderer(state, request, self.data, user, has_session=has_session, forms=self.forms)

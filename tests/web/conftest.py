@@ -133,7 +133,8 @@ def compile_templates_once(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def generous_page_budgets(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a slow machine from cutting a search short or serving stale counts."""
-    for name in ("_cache.SLOW_SECONDS", "_pages.runs.FIRST_SEARCH_SECONDS", "_search.FIRST_SEARCH_SECONDS"):
+    monkeypatch.setattr("actorjobs.web._cache.MIN_TTL_FACTOR", 0)
+    for name in ("_pages.runs.FIRST_SEARCH_SECONDS", "_search.FIRST_SEARCH_SECONDS"):
         monkeypatch.setattr(f"actorjobs.web.{name}", MAX_SEARCH_SECONDS)
 
 

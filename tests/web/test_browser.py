@@ -383,3 +383,12 @@ async def test_labels_precede_their_values_on_a_phone(browser: Browser, site: tu
         await page.goto(f"{site[1]}/queues")
         cell = page.locator("#settings-orders td:has(form)")
         assert await cell.evaluate("td => getComputedStyle(td, '::before').content") == '"concurrency per worker: "'
+
+
+async def test_escape_closes_a_dialog_from_its_button(page: Page, site: tuple[Shop, str]) -> None:
+    _, url = site
+    await page.goto(f"{url}/runs/{(await slow.options(delay=3600).dispatch()).id}")
+    await page.get_by_role("button", name="Cancel").first.click()
+    await expect(page.locator("#do-cancel")).to_be_visible()
+    await page.keyboard.press("Escape")
+    await expect(page.locator("#do-cancel")).to_be_hidden()

@@ -96,7 +96,7 @@ async def test_only_force_drops_a_dependency(users: Users, prefix: str) -> None:
     first = await send.options(delay=3600).dispatch("ann")
     blocked = await send.options(after=[first]).dispatch("cat")
     assert await read_buttons(users, first.id) == ["Cancel*", "Reschedule"]
-    assert await read_buttons(users, blocked.id) == ["Cancel*", "Run without dependencies"]
+    assert await read_buttons(users, blocked.id) == ["Cancel", "Run without dependencies"]
     assert (await read_flags(users, f"/runs/{blocked.id}"))["Run without dependencies?"] == ["force"]
     path = f"{prefix}/runs/{blocked.id}/reschedule"
     assert (await users.request("POST", path, {"at": "now"})).status_code == 409

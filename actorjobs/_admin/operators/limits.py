@@ -35,6 +35,7 @@ class LimitPage:
     Attributes:
         limits: The limits on this page.
         overrides: The overrides by key. A limit can also inherit the override of its name.
+        open_breakers: The keys whose circuit breakers are open.
         total: The number of limits on all pages.
         reached: The number of limits on all pages that keep runs from starting.
         next_offset: The offset of the next page, or `None` on the last page.
@@ -42,6 +43,7 @@ class LimitPage:
 
     limits: Sequence[LimitUsage]
     overrides: Mapping[str, Rule]
+    open_breakers: Collection[str]
     total: int
     reached: int
     next_offset: int | None
@@ -82,6 +84,7 @@ class LimitControls:
         return LimitPage(
             limits=[redact_usage(usage, redact) for usage in usages[offset:end]],
             overrides={redact(key): rule for key, rule in overrides.items()},
+            open_breakers=set(map(redact, await self._store.limits.open_breakers())),
             total=len(usages),
             reached=sum(usage.is_full for usage in usages),
             next_offset=end if end < len(usages) else None,

@@ -131,7 +131,7 @@ def _row_to_operation(stored: Values, now: datetime) -> Operation:
     error = row.error
     if row.is_abandoned(now):
         total = plural(row.total, "run", "{:,}".format)
-        error = f"The process exited after {row.processed:,} of {total}. Start the operation again."
+        error = f"The process exited after at least {row.processed:,} of {total}. Start the operation again."
     failed: Mapping[str, str] = read_json_column(values, "failed", dict, []) or {}
     return Operation(
         id=row.id,

@@ -25,6 +25,7 @@ from actorjobs._store.dependencies.links import (
     find_other_links,
     find_remaining_causes,
     has_previous_link,
+    list_nearby_links,
 )
 from actorjobs._store.dependencies.successors import follow_successors
 from actorjobs._store.dependencies.unmet import BLOCKED_IDS, fetch_unmet
@@ -99,6 +100,11 @@ class GraphStore(Repository):
         link_id = find_active_link(connection, run_id)
         link = None if link_id is None else follow_successors(self._context, connection, [link_id]).get(link_id)
         return link.id if link is not None and (link.is_dead_letter or not link.is_finished) else None
+
+    @reads
+    def list_nearby_links(self, connection: Connection, run_id: str, distance: int) -> Sequence[str]:
+        """Return a run and the links within a distance of it, in order, or none if it is not in a chain."""
+        return list_nearby_links(self._context, connection, run_id, distance)
 
     @reads
     def find_remaining_causes(self, connection: Connection, run_ids: Sequence[str]) -> RootCauses:

@@ -145,9 +145,9 @@ class TenantStore(Repository):
         return [query.where(as_indexed(WAITING_SQL)), query.where(as_indexed(RUNNING_SQL))]
 
     @reads
-    def pauses(self, connection: Connection) -> Mapping[str, datetime]:
+    def pauses(self, connection: Connection, longer_than: float = 0.0) -> Mapping[str, datetime]:
         """Return the end of each pause that a handler has asked for, by limit key."""
-        return find_pauses(connection, self._context)
+        return find_pauses(connection, self._context, longer_than)
 
     @reads
     def settings(self, connection: Connection) -> Mapping[str, LimitSetting]:

@@ -16,8 +16,10 @@ from typing import NamedTuple, TypeVar
 from sqlalchemy import Connection, and_, select
 
 from actorjobs._model.run import RunState, parse_batch_id
+from actorjobs._store.context import StoreContext
 from actorjobs._store.dependencies.batches import with_ancestors
 from actorjobs._store.dependencies.graph import IS_BLOCKED, RootCauses, find_root_causes, is_awaited, select_dependents
+from actorjobs._store.dependencies.successors import follow_successors
 from actorjobs._store.schema.bulk import fetch_among, fetch_ids, update_all
 from actorjobs._store.schema.columns import among, is_found
 from actorjobs._store.schema.tables import dependencies, runs
@@ -262,6 +264,31 @@ def find_active_link(connection: Connection, run_id: str) -> str | None:
     while link is not None and link.has_succeeded:
         link = by_position.get((link.inserted_at, link.insert_seq + 1)) if link.is_intermediate else None
     return None if link is None else link.id
+
+
+def list_nearby_links(context: StoreContext, connection: Connection, run_id: str, distance: int) -> list[str]:
+    """Return a run and the links within a distance of it, in order, or none if it is not in a chain.
+
+    See `find_active_link` for the way in which they are found. A replay takes the place of its original.
+    """
+    query = _Neighbor.select(runs).limit(MAX_NEIGHBORS)
+    sides = (
+        query.where(runs.c.id >= run_id).order_by(runs.c.id),
+        query.where(runs.c.id < run_id).order_by(runs.c.id.desc()),
+    )
+    neighbors = [run for side in sides for run in _Neighbor.read_all(connection.execute(side).mappings())]
+    if not neighbors or neighbors[0].id != run_id:
+        return []
+    first = last = neighbors[0].insert_seq
+    together = [run for run in neighbors if run.inserted_at == neighbors[0].inserted_at]
+    nearby = [run for run in together if abs(run.insert_seq - first) <= distance]
+    successors = follow_successors(context, connection, [run.id for run in nearby])
+    by_number = {run.insert_seq: successors[run.id] for run in nearby if run.id in successors}
+    while first in by_number and first - 1 in by_number and by_number[first - 1].is_intermediate:
+        first -= 1
+    while last in by_number and last + 1 in by_number and by_number[last].is_intermediate:
+        last += 1
+    return [by_number[number].id for number in range(first, last + 1)] if first < last else []
 
 
 def find_remaining_causes(connection: Connection, run_ids: Collection[str]) -> RootCauses:

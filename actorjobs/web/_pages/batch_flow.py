@@ -11,6 +11,7 @@ from markupsafe import Markup
 
 from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._admin.operators.batch_list import label_batch
+from actorjobs._codec.redaction import redact_name
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BatchInfo, BatchState, Run, RunState, callback_batch_id
 from actorjobs._store.reports import BatchFlow
@@ -126,7 +127,9 @@ def _build_child_nodes(
     for child in ordered if others.total() <= MAX_NODES else ordered[: MAX_NODES - 1]:
         label = label_batch(child)
         url = ctx.render.url(f"/batches/{child.id}")
-        nodes.append(Node(title=child.name, state=STATE_ICONS.get(label, label), url=url, note=f"batch, {label}"))
+        nodes.append(
+            Node(title=redact_name(child.name), state=STATE_ICONS.get(label, label), url=url, note=f"batch, {label}")
+        )
         others -= Counter([child.state.value if label == "canceling" else label])
     if others:
         nodes.append(_build_group_node("more batches", others, ctx.render.url("/batches", parent=batch.id)))

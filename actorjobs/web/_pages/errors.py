@@ -31,7 +31,7 @@ _GROUP_ID = re.compile("[0-9a-f]{16}")
 async def load_error_groups(ctx: RequestContext, offset: int = 0) -> ErrorGroupPage:
     """Return a page of the error groups in the user's scope, with redacted messages."""
     page = await ctx.data.errors(offset)
-    redacted = {run.id: run for run in await ctx.redactor.redact(await ctx.data.examples(page.groups, offset))}
+    redacted = {run.id: run for run in await ctx.redactor.redact(await ctx.data.examples(page.groups))}
     groups = [
         replace(group, error=run.errors[-1])
         for group in page.groups
@@ -47,7 +47,7 @@ async def list_error_groups(ctx: RequestContext) -> Response:
     groups = page.groups
     now = await ctx.data.now()
     scope = ctx.scope
-    recent = await ctx.state.cache.recent(
+    recent = await ctx.data.cache.recent(
         f"error counts {scope}",
         partial(ctx.runtime.errors._recent_counts, **scope.restrict()),  # pyright: ignore[reportPrivateUsage]
     )
@@ -85,7 +85,7 @@ async def show_error_group(ctx: RequestContext) -> Response:
         # A group exists only while it has failing runs. The page stays live, because they may fail again.
         return await ctx.render.page("empty_error_group.html", group_id=group_id)
     example = await ctx.data.run(group.example)
-    [redacted] = await ctx.redactor.redact([example])
+    redacted = await ctx.redactor.redact_one(example)
     return await ctx.render.page(
         "error_group.html",
         group=group,

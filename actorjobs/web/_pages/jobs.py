@@ -9,10 +9,12 @@ from typing import Any
 from starlette.responses import Response
 
 from actorjobs._admin.operators.dispatch import build_envelope_by_name
+from actorjobs._jobs.options.unique import may_replace
 from actorjobs._runtime.runtime import get_admin, get_definitions
 from actorjobs._store.records import AttemptStats
 from actorjobs._store.schema.tables import DURATION_BUCKETS
 from actorjobs._store.search.statistics import quantile
+from actorjobs.web._actions import redirect_with_notes
 from actorjobs.web._auth.permissions import require
 from actorjobs.web._pages.payload_form import PayloadForm, decode_payload
 from actorjobs.web._render.redaction import strip_secret_defaults
@@ -68,6 +70,11 @@ async def show_job(ctx: RequestContext) -> Response:
         with form.attribute_errors():
             envelope = build_envelope_by_name(definition, decode_payload(definition, form.read(submitted)))
             [run] = await get_admin(ctx.runtime).dispatcher.dispatch(ctx.runtime, [envelope])
-        return ctx.render.redirect(f"/runs/{run.id}")
+        notes: list[str] = []
+        if run.existing and may_replace(envelope):
+            notes = ["No run was created, because this run has the same unique key. It now has your payload."]
+        elif run.existing:
+            notes = ["No run was created, because this run has the same unique key. Your payload was discarded."]
+        return await redirect_with_notes(ctx, f"/runs/{run.id}", action="dispatch", target=f"run {run.id}", notes=notes)
     schema = strip_secret_defaults(definition.payload.codec.json_schema(), definition.hidden_fields)
     return await ctx.render.page("job.html", job=definition, schema=schema, form=form)

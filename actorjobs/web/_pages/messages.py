@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import Final
@@ -30,6 +30,7 @@ class MessageForm:
     """The form for one awaited message.
 
     Attributes:
+        name: The redacted name of the message.
         key: The message's idempotency key, which identifies the wait that it answers.
     """
 
@@ -53,12 +54,14 @@ def find_awaited_messages(open_entries: Sequence[StepRecord]) -> dict[str, str]:
     return keys
 
 
-def build_message_forms(ctx: RequestContext, run: Run, awaited: Mapping[str, str]) -> list[MessageForm]:
+def build_message_forms(
+    ctx: RequestContext, run: Run, awaited: Mapping[str, str], redact: Callable[[str], str]
+) -> list[MessageForm]:
     """Build the forms for the awaited messages, if the user may send them."""
     if "send" not in ctx.user.permissions:
         return []
     return [
-        MessageForm(name=name, key=key, payload=_build_form(ctx, _find_codec(ctx, run, name)))
+        MessageForm(name=redact(name), key=key, payload=_build_form(ctx, _find_codec(ctx, run, name)))
         for name, key in awaited.items()
     ]
 
@@ -80,7 +83,7 @@ async def send_message(ctx: RequestContext) -> Response:
     name = form_value(submitted, "name") or ""
     key = form_value(submitted, "key")
     if key is not None:
-        await _check_unanswered(ctx, run, name, key)
+        name = await _find_unanswered(ctx, run, name, key)
     declared = _find_codec(ctx, run, name)
     if declared is None and form_value(submitted, "as_text"):  # The journal does not record the awaited type.
         declared = _TEXT
@@ -93,8 +96,8 @@ async def send_message(ctx: RequestContext) -> Response:
     return ctx.render.redirect(f"/runs/{run.id}")
 
 
-async def _check_unanswered(ctx: RequestContext, run: Run, name: str, key: str) -> None:
-    """Keep an outdated form from answering a later wait for the same message.
+async def _find_unanswered(ctx: RequestContext, run: Run, shown_name: str, key: str) -> str:
+    """Return the name of the message that a form is for, so that an outdated form cannot answer a later wait.
 
     Raises:
         RunStateConflict: The wait has ended or was answered after the form was rendered.
@@ -103,7 +106,9 @@ async def _check_unanswered(ctx: RequestContext, run: Run, name: str, key: str) 
     awaited = find_awaited_messages(find_open_entries(run, await runs.steps(run.id)))
     messages = await runs.messages(run.id)
     is_answered = any(message.key == key and message.state is not MessageState.REJECTED for message in messages)
-    if is_answered or awaited.get(name) != key:
+    name = next((name for name, form_key in awaited.items() if form_key == key), None)
+    if is_answered or name is None:
         raise RunStateConflict(
-            f"The run is no longer waiting for this {name!r} message, so it was not sent. Reload the run's page."
+            f"The run is no longer waiting for this {shown_name!r} message, so it was not sent. Reload the run's page."
         )
+    return name

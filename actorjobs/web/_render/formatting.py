@@ -44,7 +44,13 @@ def format_clock(at: datetime, now: datetime, zone: tzinfo, *, short: bool = Fal
         return f"{local:%H:%M}" if short else f"{local:%H:%M:%S}"
     if abs(today - local).days < HALF_YEAR_DAYS:
         return f"{local.day} {local:%b %H:%M}"
-    return f"{local.day} {local:%b %Y}"
+    return f"{local.day} {local:%b %Y, %H:%M}"
+
+
+def format_interval(seconds: float) -> str:
+    """Format an interval exactly, in the largest unit that divides it."""
+    size, unit = next((pair for pair in ((86400, "d"), (3600, "h"), (60, "min")) if seconds % pair[0] == 0), (1, "s"))
+    return f"{seconds / size:.10g} {unit}"
 
 
 def format_timestamp(at: datetime, zone: tzinfo) -> str:

@@ -37,7 +37,7 @@ def build_menu(user: User) -> list[list[tuple[str, str, str]]]:
     for group in MENU:
         pages: list[tuple[str, str, str]] = []
         for path, (label, icon) in group.items():
-            if scope.allows_path(path) and not hidden.get(path):
+            if "view" in user.permissions and scope.allows_path(path) and not hidden.get(path):
                 pages.append((path, label, icon))
         if pages:
             menu.append(pages)
@@ -48,7 +48,7 @@ async def load_badges(user: User, data: Queries) -> dict[str, tuple[str, str]]:
     """Return the text and CSS class of each badge, by the path of its page."""
     badges: dict[str, tuple[int, str, str]] = {}
     with suppress(ActorJobsError):  # The page itself reports store errors.
-        if get_scope(user).is_unrestricted:  # The counts cover all runs, so scoped users must not see them.
+        if "view" in user.permissions and get_scope(user).is_unrestricted:  # The counts cover all runs.
             badges["/errors"] = await data.count_dead_letters(), "", "bad"
             badges["/queues"] = sum(queue.is_paused for queue in await data.queues()), " paused", "warn"
             paused = sum(schedule.state is ScheduleState.PAUSED for schedule in await data.schedules())

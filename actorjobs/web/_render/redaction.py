@@ -11,11 +11,16 @@ from typing import Any, Final, cast
 import orjson
 
 from actorjobs._admin.diagnostics.explain import Explanation
-from actorjobs._admin.operators.redaction import MAX_SHOWN_RECORDS, JournalView, RedactorRegistry
+from actorjobs._admin.operators.redaction import (
+    MAX_SHOWN_RECORDS,
+    JournalView,
+    RedactorRegistry,
+    RunParts,
+)
 from actorjobs._admin.operators.summaries import value_at
 from actorjobs._codec.redaction import OTHER_JSON_FIELDS, REDACTED, UNKNOWN, Redactor
 from actorjobs._codec.secret_names import is_secret_field
-from actorjobs._model.durable import MessageRecord, StepRecord
+from actorjobs._model.durable import StepRecord
 from actorjobs._model.run import ErrorInfo, Run, RunState
 from actorjobs._model.streams import StreamEntry, join_fields, join_text, without_retracted
 from actorjobs._runtime.runtime import get_admin
@@ -44,14 +49,21 @@ class UserRedactor:
         self._redactors.update(await self._data.workers())
         return self._redactors
 
-    async def for_run(
-        self, run: Run, steps: Sequence[StepRecord] = (), messages: Sequence[MessageRecord] = ()
-    ) -> Redactor:
-        """Return the redactor for the secrets of a run and of its journal."""
-        redactor = await asyncio.to_thread((await self.refresh()).for_journal, run, steps, messages)
+    async def load(self, run: Run) -> tuple[RunParts, Redactor]:
+        """Load all parts of a run, and the redactor for their secrets."""
+        parts = await get_admin(self._runtime).reports.load_parts(run)
+        redactor = await asyncio.to_thread((await self.refresh()).for_run, parts)
         # The first call scans the payload for secrets, so make it off the event loop.
         await asyncio.to_thread(redactor.text, run.id)
-        return redactor
+        return parts, redactor
+
+    async def redact_one(self, run: Run, *, is_own: bool = False) -> Run:
+        """Redact a run for this user. The result of a run that `is_own` needs no permission."""
+        _, redactor = await self.load(run)
+        redacted = await asyncio.to_thread(redactor.run, run)
+        if "payloads" in self._user.permissions:
+            return redacted
+        return replace(_strip_contents(redactor.labels(run)), result=redacted.result if is_own else None)
 
     async def redact(
         self, runs: Iterable[Run], *, truncate: bool = False, matched_by: Mapping[str, Any] | None = None
@@ -62,13 +74,14 @@ class UserRedactor:
         its secret values match the search criteria in `matched_by`.
         """
         redactors = await self.refresh()
-        if "payloads" not in self._user.permissions:
-            return await asyncio.to_thread(
-                lambda: [_strip_contents(redactors.for_run(run).labels(run)) for run in runs]
-            )
+        can_read = "payloads" in self._user.permissions
+        shows_output = can_read and (bool(matched_by) or not truncate)
+        listed = await get_admin(self._runtime).reports.load_listed_parts(list(runs), shows_output=shows_output)
 
         def redact_all() -> list[Run]:
-            pairs = [(redactors.for_run(run), run) for run in runs]
+            pairs = [(redactors.for_run(parts), parts.run) for parts in listed]
+            if not can_read:
+                return [_strip_contents(redactor.labels(run)) for redactor, run in pairs]
             if matched_by:
                 pairs = [
                     (redactor, run) for redactor, run in pairs if is_visible_match(redactor.run(run), run, matched_by)
@@ -87,14 +100,6 @@ class UserRedactor:
             return explanation
         return replace(explanation, run=_strip_contents(redactor.labels(run)), reasons=())
 
-    async def redact_own(self, run: Run) -> Run:
-        """Redact a run that this user dispatched, whose result needs no permission."""
-        [redacted] = await self.redact([run])
-        if "payloads" in self._user.permissions:
-            return redacted
-        redactor = (await self.refresh()).for_run(run)
-        return replace(redacted, result=await asyncio.to_thread(redactor.content, run.result))
-
     async def redact_schedules(self, schedules: Iterable[ScheduleInfo]) -> list[ScheduleInfo]:
         """Redact the payloads of schedules for this user."""
         if "payloads" not in self._user.permissions:
@@ -102,14 +107,12 @@ class UserRedactor:
         redactors = await self.refresh()
         return await asyncio.to_thread(lambda: [redactors.redact_schedule(schedule) for schedule in schedules])
 
-    async def redact_journal(
-        self, run: Run, steps: Sequence[StepRecord], messages: Sequence[MessageRecord], limit: int
-    ) -> JournalView:
+    async def redact_journal(self, parts: RunParts, limit: int) -> JournalView:
         """Select and redact up to `limit` journal entries and `limit` messages for this user."""
-        if not steps and not messages:
+        if not parts.steps and not parts.messages:
             return JournalView()
         registry = await self.refresh()
-        view = await asyncio.to_thread(registry.redact_journal, run, steps, messages, limit)
+        view = await asyncio.to_thread(registry.redact_journal, parts, limit)
         if "payloads" in self._user.permissions:
             return view
         return view._replace(

@@ -30,9 +30,10 @@ async def test_doctor_reports_only_overdue_schedules(every_url: str, make_runtim
         await runtime.schedules.put(aj.Schedule("paused", job=report, every=3600))
         await write_schedule(store, "paused", next_at=past, due_at=past, last_error="its time zone is unknown")
         await runtime.schedules.pause("paused")
-        [finding] = [finding for finding in await runtime.diagnose() if finding.check == "schedules"]
-        assert finding.level == "error"
-        assert finding.message.startswith("late is overdue by ")
+        [finding] = [finding for finding in await runtime.diagnose() if "overdue" in finding.message]
+        assert (finding.check, finding.level) == ("workers", "error")
+        _, effect = finding.message.splitlines()
+        assert effect.startswith("schedules: late is overdue by ")
 
         await write_schedule(store, "held", last_error="its time zone is unknown")
         assert {*await store.schedules.overdue()} == {"late", "held"}
@@ -40,9 +41,12 @@ async def test_doctor_reports_only_overdue_schedules(every_url: str, make_runtim
 
 @pytest.mark.slow
 async def test_worker_reports_an_overdue_schedule_of_another_application(make_runtime: MakeRuntime) -> None:
+    @aj.job("other:report", queue="other")
+    async def other() -> None: ...
+
     measured = Measured()
     async with make_runtime(meter_provider=measured.provider).client() as runtime:
-        await runtime.store.schedules.declare(build_declaration([aj.Schedule("late", job=report, every=3600)]))
+        await runtime.store.schedules.declare(build_declaration([aj.Schedule("late", job=other, every=3600)]))
         past = await runtime.store.now() - timedelta(minutes=7)
         await write_schedule(runtime.store, "late", next_at=past, due_at=past)
     async with make_runtime(report, meter_provider=measured.provider):

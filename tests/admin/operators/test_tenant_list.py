@@ -63,8 +63,8 @@ async def test_cap_of_all_tenants_applies_unless_a_tenant_has_its_own(runtime: a
 async def test_default_rule_hides_other_tenants(runtime: aj.Runtime) -> None:
     with aj.tenant("acme"):
         assert await list_names(runtime) == ["acme"]
-    with request_tenant(None):
-        assert await list_names(runtime) == []
+    with request_tenant(None), pytest.raises(aj.errors.PolicyDenied):
+        await list_names(runtime)
 
 
 @pytest.mark.usefixtures("runtime")

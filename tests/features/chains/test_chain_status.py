@@ -189,7 +189,7 @@ async def test_cause_is_redacted_with_its_own_secrets(harness: JobHarness) -> No
     await harness.advance(2)
     reports = get_admin(harness.runtime).reports
     run = await handle.run()
-    reasons = " ".join((await reports.explain(run, (await reports.redactors()).for_run(run))).reasons)
+    reasons = " ".join((await reports.explain(run, await reports.load_redactor(run))).reasons)
     assert "Rejected" in reasons
     assert SECRET not in reasons
 

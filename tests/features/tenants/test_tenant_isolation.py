@@ -237,6 +237,12 @@ QUERIES: dict[str, Callable[..., Awaitable[int]]] = {
 DISPATCHES = {name for name in OPEN_TO_ANONYMOUS | OWNER_ONLY if name.startswith(("Runtime.", "Batch."))}
 """The dispatches, and the methods of a handle that one has returned. The default rule allows them for any owner."""
 
+ADOPTIONS = {
+    *("Runtime.batch", "Runtime.dispatch", "Runtime.dispatch (sync)", "Runtime.dispatch_many"),
+    *("Runtime.perform_envelope", "Schedules.put"),
+}
+"""The operations that create work for the calling tenant if they name no other."""
+
 TESTED_SEPARATELY = {"Runs.find", "Batches.list", "Schedules.list"}
 LOCAL = {
     *("Runs.handle", "Runs.statuses"),  # These describe only what the caller passes.
@@ -277,8 +283,8 @@ async def test_operations_on_one_owners_data(make_runtime: MakeRuntime, runs_url
             owned = await Owned.create(runtime, owner)
             before = dump(runs_url)
             for name, operation in (OPEN_TO_ANONYMOUS | OWNER_ONLY).items():
-                # Without `tenant=`, a tenant would create a batch of its own.
-                if name not in allowed and (name, caller, owner) != ("Runtime.batch", "acme", None):
+                is_adopted = name in ADOPTIONS and (caller, owner) == ("acme", None)
+                if name not in allowed and not is_adopted:
                     with acting(caller), suppress(PolicyDenied):
                         await operation(runtime, owned)
                         pytest.fail(f"{name} reached the data of {owner}")
@@ -307,15 +313,19 @@ async def test_default_rule_protects_only_other_tenants_data(
             assert dump(runs_url) == before
             for name in allowed:
                 owned = await Owned.create(runtime, owner)
-                with acting(caller):
+                is_taken = (name, caller, owner) == ("Schedules.put", "acme", None)  # Acme would become its owner.
+                with acting(caller), pytest.raises(aj.InvalidOption) if is_taken else nullcontext():
                     await operations[name](runtime, owned)
 
 
 @pytest.mark.parametrize("caller", ["acme", "anonymous"])
-async def test_default_rule_lets_anyone_manage_the_namespace(make_runtime: MakeRuntime, caller: str) -> None:
+async def test_default_rule_denies_only_what_covers_other_tenants(make_runtime: MakeRuntime, caller: str) -> None:
+    denied = {"Audit.purge", "Runtime.check_pending", "Runtime.diagnose", "Runtime.rotate_keys"}
+    if caller == "anonymous":  # These name acme.
+        denied |= {"Limits.pause", "Limits.resume", "Limits.set", "Limits.clear"}
     async with make_runtime(work, encryption=aj.Keys(aj.Keys.generate())).client() as runtime:
         for name, operation in OPERATOR_ONLY.items():
-            with acting(caller), pytest.raises(PolicyDenied) if name == "Audit.purge" else nullcontext():
+            with acting(caller), pytest.raises(PolicyDenied) if name in denied else nullcontext():
                 await operation(runtime)
 
 
@@ -341,8 +351,10 @@ async def test_default_rule_limits_queries(make_runtime: MakeRuntime, caller: st
             for owner in OWNERS:
                 await work.options(tenant=owner, delay=3600).dispatch()
             with acting(caller):
-                with pytest.raises(PolicyDenied) if "Privacy" in name and own is None else nullcontext():
+                with pytest.raises(PolicyDenied) if own is None else nullcontext():
                     assert await query(runtime) == 1, name
+                if own is None and "Privacy" not in name:
+                    assert await query(runtime, tenant="") == 1, name
                 for others in ("globex", [own or "", "globex"]):
                     with pytest.raises((PolicyDenied, aj.InvalidOption) if "Privacy" in name else PolicyDenied):
                         await query(runtime, tenant=others)
@@ -361,7 +373,7 @@ async def test_default_rule_limits_lists_keys_and_short_ids(
             assert [batch.tenant for batch in await runtime.batches.list()] == [own]
             with pytest.raises(aj.RunNotFound):
                 await runtime.runs.find(shorten_id(owned.waiting))
-            await runtime.runs.cancel_many(job=work.name, idempotency_key="reminder")
+            await runtime.runs.cancel_many(job=work.name, idempotency_key="reminder", tenant=None if own else "")
         assert [run.tenant for run in await runtime.runs.list(state="canceled", idempotency_key="reminder")] == [own]
 
 

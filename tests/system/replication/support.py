@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import actorjobs as aj
-from actorjobs._admin.diagnostics.doctor import Finding
+from actorjobs._admin.diagnostics.findings import Finding
 from actorjobs._store.store import open_store
 from actorjobs._support.clock import SystemClock
 from tests.support.waiting import until

@@ -35,7 +35,7 @@ async def test_unauthenticated_requests_get_the_sign_in_page(shop: Shop) -> None
         assert (await shop.post("/signin", token="token-of-ann-0123", to=to)).headers["location"] == location
     response = await shop.post("/signin", token="token-of-ann-0123")
     cookie = response.headers["set-cookie"]
-    assert all(attribute in cookie for attribute in ("HttpOnly", "SameSite=strict", "Path=/ops/jobs"))
+    assert all(attribute in cookie for attribute in ("HttpOnly", "SameSite=lax", "Path=/ops/jobs"))
     await shop.text("/")
     await shop.post("/signout")
     await shop.text("/", 401)
@@ -130,6 +130,20 @@ async def test_cross_origin_requests_are_rejected(shop: Shop) -> None:
             response = await shop.browser.post(f"/ops/jobs{path}", headers=headers)
             assert response.status_code == 403
     assert (await run.run()).state is aj.RunState.SCHEDULED
+
+
+async def test_link_from_another_site_opens_its_page_but_changes_nothing(shop: Shop) -> None:
+    run = await order.dispatch(Order(id=1), delay=60)
+    del shop.browser.headers["authorization"]
+    await shop.post("/signin", token="token-of-ann-0123")
+    shop.browser.headers["sec-fetch-site"] = "cross-site"
+    assert run.id in await shop.text(f"/runs/{run.id}")
+    await shop.text(f"/runs/{run.id}/cancel", 405)
+    await shop.post(f"/runs/{run.id}/cancel", 403)
+    assert (await run.run()).state is aj.RunState.SCHEDULED
+
+    response = await shop.browser.get("/ops/jobs/signin", params={"token": "token-of-bob-0123"})
+    assert (response.status_code, response.headers.get("set-cookie")) == (303, None)  # Ann stays signed in.
 
 
 @pytest.mark.slow

@@ -45,7 +45,8 @@ async def test_stopped_worker_is_one_issue(tmp_path: Path, has_survivor: bool) -
         workers = runtime.store.workers
         (tmp_path / "killed.lock").touch()  # No process holds the lock.
         await workers.register(new_worker(tmp_path / "killed.lock"))
-        await workers.update_metadata("killed", WorkerMetadata(queues={"orders": 1, "slow": 1}))
+        metadata = WorkerMetadata(queues={"orders": 1, "slow": 1}, schedules=("first", "second"))
+        await workers.update_metadata("killed", metadata)
         if has_survivor:
             await workers.register(WorkerInfo(id="survivor", host="other", boot_id="other", pid=1))
         schedules = [aj.Schedule(name, job=slow, every=60) for name in ("first", "second")]

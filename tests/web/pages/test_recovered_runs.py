@@ -84,11 +84,12 @@ async def test_run_now_is_the_last_run_of_its_schedule(runs_url: str, clock: aj.
     async with aj.Runtime(store=runs_url, jobs=[order], clock=clock).client() as runtime:
         await runtime.schedules.put(aj.Schedule("a", job=order, payload=Order(id=1), every=3600, overlap=overlap))
         unfinished = await runtime.schedules.run_now("a")
+        first_at = clock.now()
         await clock.advance(minutes=7)
         latest = await runtime.schedules.run_now("a")
         schedule = await runtime.schedules.get("a")
-    assert schedule.last_tick_at == clock.now()
-    assert schedule.last_run == (latest.id if overlap == "allow" else unfinished.id)
+    expected = (latest.id, clock.now()) if overlap == "allow" else (unfinished.id, first_at)
+    assert (schedule.last_run, schedule.last_tick_at) == expected
 
 
 def test_runs_that_outlast_their_slots_are_not_a_fraction() -> None:
