@@ -90,10 +90,16 @@ async def handler() -> AsyncIterator[Handler]:
     await handler.finish_task()
 
 
-async def test_call_can_be_canceled_only_while_it_is_running(handler: Handler) -> None:
+async def test_call_that_is_canceled_before_its_start_never_starts(handler: Handler) -> None:
     await handler.cancel(CancelReason.CANCELED)
     handler.call.end_grace()
     assert (handler.call.state, handler.call.is_executing) == (CallState.NOT_STARTED, False)
+    call = await handler.start(Location.LOOP)
+    assert (call.state, call.task, handler.ctx.cancel_reason) == (CallState.FINISHED, None, CancelReason.CANCELED)
+    assert isinstance(handler.actor.result(), asyncio.CancelledError)
+
+
+async def test_call_cannot_be_canceled_once_it_has_finished(handler: Handler) -> None:
     call = await handler.start(Location.LOOP)
     done = asyncio.create_task(call.wait_done())
     await handler.clock.settle()

@@ -30,7 +30,7 @@ from actorjobs.integrations.fastapi import within_tenant
 from actorjobs.integrations.flask import ActorJobs
 from actorjobs.integrations.starlette import TenantMiddleware
 from actorjobs.web import Dashboard, User
-from actorjobs.web._cache import QueryCache
+from actorjobs.web._cache import QueryCache, RequestCache
 from tests.conftest import MakeRuntime
 from tests.integrations.test_asgi import connect_websocket
 from tests.support.waiting import TIMEOUT_SECONDS
@@ -317,7 +317,7 @@ async def test_dashboard_caches_results_per_tenant() -> None:
     async def load() -> str | None:
         return aj.current_tenant()
 
-    cache = QueryCache()
+    cache = RequestCache(QueryCache())
     for name in (None, "acme", "globex"):
         with aj.tenant(name):
             assert await cache.recent("runs", load) == name

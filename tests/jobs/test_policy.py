@@ -72,7 +72,9 @@ async def test_default_rule_applies_only_to_a_caller_with_a_tenant() -> None:
     guard = Guard(None)
     with aj.tenant("other"):
         await guard.enqueue(ENVELOPE)
-        await guard.limit("tenant=acme")
+        await guard.limit("tenant=other")
+        with pytest.raises(PolicyDenied):
+            await guard.limit("tenant=acme")
         assert (await guard.may_discover(RUN), await guard.find_scope("run")) == (False, "other")
     await guard.require_on("delete", RUN)
     assert (await guard.may_discover(RUN), await guard.find_scope("run")) == (True, None)

@@ -36,7 +36,7 @@ async def test_function_hides_its_key_only_if_it_may_read_a_secret(sqlite_url: s
 
     async with aj.Runtime(store=sqlite_url, jobs=[hook]).client() as runtime:
         run = await runtime.runs.get((await hook.dispatch("a.example.com", "next")).id)
-        [shown] = (await get_admin(runtime).reports.redactors()).redact_runs([run])
+        [shown] = await get_admin(runtime).reports.redact_runs([run])
     assert [key for key in shown.limits if not is_redacted_key(key)] == ["host=a.example.com"]
 
 
@@ -52,5 +52,5 @@ async def test_large_run_keeps_its_tags_unless_a_worker_reports_secret_fields(sq
             handle = await job.options(tags=["abcd"]).dispatch("x" * MAX_LISTED_BYTES)
             await worker.runs.wait(handle.id, 60)
         async with aj.Runtime(store=sqlite_url).client() as runtime:
-            runs = (await get_admin(runtime).reports.redactors()).redact_runs(await runtime.runs.list())
+            runs = await get_admin(runtime).reports.redact_runs(await runtime.runs.list())
     assert {run.job: run.tags for run in runs} == {"shown:plain": ("abcd",), "shown:secret": ()}
