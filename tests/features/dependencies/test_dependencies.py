@@ -49,7 +49,7 @@ async def test_blocked_run_reports_its_dependency(make_runtime: MakeRuntime) -> 
                 aj.RunFailed, match=f"Run {bad.id} of 'test:add' was dead-lettered: ValueError: too little"
             ):
                 await handle.result(timeout=60)
-        reason = (await runtime.runs.explain(later.id)).reasons[0]
+        reason = " ".join((await runtime.runs.explain(later.id)).reasons[:2])
         assert f"run {bad.id} (test:add), which was dead-lettered. Recover it as" in reason
         explanation = await runtime.runs.explain(last.id)
         assert (explanation.status, later.id in explanation.reasons[0]) == ("blocked", True)

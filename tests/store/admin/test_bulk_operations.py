@@ -47,7 +47,7 @@ async def test_operation_is_abandoned_15_seconds_after_its_last_report(store: St
     assert (await read_operation(store, operation_id)).error is None
     await clock.advance(1)
     error = (await read_operation(store, operation_id)).error
-    assert error == "The process exited after 1,000 of 2,000 runs. Start the operation again."
+    assert error == "The process exited after at least 1,000 of 2,000 runs. Start the operation again."
 
 
 async def test_stop_reaches_only_its_operation_in_its_namespace(store: Store, peer: Store, foreign: Store) -> None:

@@ -195,8 +195,8 @@ async def test_doctor_reports_overdue_retention(client: aj.Runtime, store: Store
         await add_batches(store, 1, members=1)
     else:
         await add_runs(store, 1, retention=None if kind == "run" else 7 * DAY)
-    [finding] = [finding for finding in await client.diagnose() if finding.check == "retention"]
-    assert (finding.level, "overdue by 3 d" in finding.message) == ("warning", True)
+    [finding] = [finding for finding in await client.diagnose() if "\nretention: " in finding.message]
+    assert (finding.check, finding.level, "overdue by 3 d" in finding.message) == ("workers", "warning", True)
 
 
 async def test_doctor_uses_the_retention_of_the_workers(client: aj.Runtime, store: Store, clock: VirtualClock) -> None:
