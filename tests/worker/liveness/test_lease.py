@@ -226,7 +226,7 @@ async def test_only_the_oldest_workers_poll(lease: Lease, store: Store) -> None:
 async def test_new_lease_ages_from_the_sending_of_its_registration(
     store: Store, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store.workers, "register", lambda _worker: clock.advance(3))
+    monkeypatch.setattr(store.workers, "register", lambda _worker, _queues: clock.advance(3))
     lease = Lease(clock=clock)
     await clock.advance(100)
     assert await lease.acquire(store) == lease.claiming_owner
