@@ -24,10 +24,9 @@ async def test_active_worker_that_cannot_consume_is_a_warning(broker: Broker, ur
     await broker.publish(echo.name, {"text": "published"})
     await broker.wait_for_depth(broker.work, 1)
     async with broker.runtime(broker=url):
-        *own_errors, (check, level, advice) = await find_problems(broker)
-    # A worker has one connection for publishing and one for consuming, and reports each of them.
-    assert [problem[:2] for problem in own_errors] == ([("workers", "error")] * 2 if url else [])
-    assert (check, level) == ("queue work", "warning")
+        [(check, level, advice)] = await find_problems(broker)
+    # The worker's own errors have the same cause, and lead the finding.
+    assert (check, level) == (("workers", "error") if url else ("queue work", "warning"))
     assert "broker URL" in advice
 
 

@@ -76,7 +76,7 @@ async def recording(url: str, *, round_trips: bool = False) -> AsyncGenerator[tu
 
 
 @pytest.mark.parametrize("entry_point", ["plain", "async tx", "sync tx"])
-async def test_dispatch_is_one_statement_and_at_most_a_notification(postgres_url: str, entry_point: str) -> None:
+async def test_dispatch_and_its_notification_are_one_statement(postgres_url: str, entry_point: str) -> None:
     async with recording(postgres_url) as (url, commands), aj.Runtime(store=url, jobs=[noop]).client() as runtime:
         engine = create_engine(make_url(url).set(drivername="postgresql+psycopg"))
 
@@ -93,15 +93,12 @@ async def test_dispatch_is_one_statement_and_at_most_a_notification(postgres_url
             else:
                 async with AsyncSession(runtime.store.engine) as session, session.begin():
                     await noop.options(tx=session, **options).dispatch(1)
-            if entry_point != "plain":
-                await until(lambda: commands[-1] == "SELECT")
+            await asyncio.sleep(0)  # A commit in another thread is reported through the event loop.
             await until(lambda: all(task.get_name() != "actorjobs-notify" for task in asyncio.all_tasks()))
             return list(commands)
 
         def expected(insert: str) -> list[str]:
-            if entry_point != "plain":
-                return ["BEGIN", insert, "COMMIT", "SELECT"]
-            return [insert] if insert == "INSERT" else [insert, "SELECT"]
+            return [insert] if entry_point == "plain" else ["BEGIN", insert, "COMMIT"]
 
         try:
             await dispatch()
