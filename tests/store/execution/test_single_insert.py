@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session
 
 import actorjobs as aj
 from actorjobs._model.run import Accepted, Envelope, new_traceparent
+from actorjobs._store.backends.postgres.dialect import _NOTIFY_LOCK
 from actorjobs._store.execution import dispatches
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.cipher import Cipher
@@ -141,7 +142,7 @@ async def test_plain_dispatch_notifies_exactly_once(postgres_url: str, options: 
     try:
         await listener.add_listener("actorjobs", lambda *arguments: topics.append(arguments[-1]))
         if is_contended:  # Another dispatch is committing with its notification.
-            await listener.execute("SELECT pg_advisory_lock(hashtextextended('actorjobs notify', 0))")
+            await listener.execute(f"SELECT pg_advisory_lock({_NOTIFY_LOCK}, 0)")
         async with aj.Runtime(store=postgres_url + options, jobs=[noop]).client() as runtime:
             due = noop.envelope(1)
             assert [(await runtime.dispatch(due)).existing for _ in range(2)] == [False, True]
@@ -150,7 +151,7 @@ async def test_plain_dispatch_notifies_exactly_once(postgres_url: str, options: 
         await until(lambda: "end" in topics)
     finally:
         await listener.close()
-    assert topics == ["default/default", "end"]
+    assert [topic.split()[:3] for topic in topics] == [["default/default", "relay", "1"], ["end"]]
 
 
 async def count_questions(connection: AsyncConnection) -> int:
