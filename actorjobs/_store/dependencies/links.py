@@ -257,8 +257,7 @@ def find_active_link(connection: Connection, run_id: str) -> str | None:
     A link loses its dependency rows when it is unblocked. But one statement has inserted
     the chain's links, so they have the same time, consecutive numbers, and nearby IDs.
     """
-    query = _Neighbor.select(runs).where(runs.c.id >= run_id).order_by(runs.c.id).limit(MAX_NEIGHBORS)
-    neighbors = _Neighbor.read_all(connection.execute(query).mappings())
+    neighbors = _fetch_neighbors(connection, run_id)
     by_position = {(run.inserted_at, run.insert_seq): run for run in neighbors}
     link = next((run for run in neighbors if run.id == run_id), None)
     while link is not None and link.has_succeeded:
@@ -271,12 +270,7 @@ def list_nearby_links(context: StoreContext, connection: Connection, run_id: str
 
     See `find_active_link` for the way in which they are found. A replay takes the place of its original.
     """
-    query = _Neighbor.select(runs).limit(MAX_NEIGHBORS)
-    sides = (
-        query.where(runs.c.id >= run_id).order_by(runs.c.id),
-        query.where(runs.c.id < run_id).order_by(runs.c.id.desc()),
-    )
-    neighbors = [run for side in sides for run in _Neighbor.read_all(connection.execute(side).mappings())]
+    neighbors = [*_fetch_neighbors(connection, run_id), *_fetch_neighbors(connection, run_id, before=True)]
     if not neighbors or neighbors[0].id != run_id:
         return []
     first = last = neighbors[0].insert_seq
@@ -289,6 +283,16 @@ def list_nearby_links(context: StoreContext, connection: Connection, run_id: str
     while last in by_number and last + 1 in by_number and by_number[last].is_intermediate:
         last += 1
     return [by_number[number].id for number in range(first, last + 1)] if first < last else []
+
+
+def _fetch_neighbors(connection: Connection, run_id: str, *, before: bool = False) -> Sequence[_Neighbor]:
+    """Return a run and the runs with the next IDs, or else those before it, nearest first."""
+    query = _Neighbor.select(runs).limit(MAX_NEIGHBORS)
+    if before:
+        query = query.where(runs.c.id < run_id).order_by(runs.c.id.desc())
+    else:
+        query = query.where(runs.c.id >= run_id).order_by(runs.c.id)
+    return _Neighbor.read_all(connection.execute(query).mappings())
 
 
 def find_remaining_causes(connection: Connection, run_ids: Collection[str]) -> RootCauses:

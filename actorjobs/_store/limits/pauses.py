@@ -19,11 +19,13 @@ LONG_PAUSE_SECONDS = 60.0
 """The length above which operators are told of a pause."""
 
 
-def save_pauses(connection: Connection, locks: KeyLocks, pauses: Sequence[tuple[str, float]]) -> dict[str, float]:
+def save_pauses(
+    connection: Connection, locks: KeyLocks, pauses: Sequence[tuple[str, float]]
+) -> tuple[set[str], dict[str, float]]:
     """Pause each key for its number of seconds, except the keys that a frozen process has locked.
 
     Returns:
-        The paused keys, each with the seconds of a long pause that has just begun, or else 0.
+        The paused keys, and the seconds of each long pause that has just begun, by key.
 
     Raises:
         KeysLocked: Timed out waiting for a key's lock.
@@ -31,16 +33,17 @@ def save_pauses(connection: Connection, locks: KeyLocks, pauses: Sequence[tuple[
     keys = {key for key, _ in pauses}
     while isinstance(locked := locks.lock(connection, keys), MissingKeys):
         locks.add(connection, locked.keys)  # Retention deleted the rows during the attempts.
-    paused = {key: 0.0 for key in locked.limiters if not locks.is_contended(key)}
+    paused = {key for key in locked.limiters if not locks.is_contended(key)}
+    long_pauses: dict[str, float] = {}
     for key, seconds in pauses:
         if key in paused:
             limiter = locked.limiters[key]
             before = _measure_pause(limiter)
             limiter.pause_for(seconds)
             if before <= LONG_PAUSE_SECONDS < _measure_pause(limiter):
-                paused[key] = _measure_pause(limiter)
+                long_pauses[key] = _measure_pause(limiter)
     locks.save(connection, locked)
-    return paused
+    return paused, long_pauses
 
 
 def _measure_pause(limiter: Limiter) -> float:
