@@ -236,7 +236,7 @@ def exclude_replayed(plan: Plan) -> Plan:
     return replace(plan, where=replace(plan.where, replayed=bool(plan.where.replayed)))
 
 
-def plan_action(action: str, options: BulkOptions, *, again: bool = False) -> Plan:
+def plan_action(action: str, options: BulkOptions, *, again: bool = False, keep_time: bool = False) -> Plan:
     """Build the plan of a `Runs.*_many` method, with the action's default states."""
     match action:
         case "cancel":
@@ -247,7 +247,7 @@ def plan_action(action: str, options: BulkOptions, *, again: bool = False) -> Pl
             default = RunState.SUCCEEDED if again else RunState.DEAD_LETTERED
             return build_plan(options, possible=TERMINAL, default={default})
         case "reschedule":
-            return build_plan(options, possible=WAITING, default={RunState.RETRYING})
+            return build_plan(options, possible=WAITING, default=WAITING if keep_time else {RunState.RETRYING})
         case _:
             return build_plan(options, possible=WAITING | TERMINAL, default=TERMINAL)
 
@@ -412,20 +412,18 @@ class Bulk:
         tally = _Tally(action, apply, reason)
         if plan.dry_run:
             return await self._run(plan, tally)
-        await self._resolver.merge()  # Otherwise, the filter would match payloads that have been replaced.
+        await self._resolver.merge_for(where)
         target = (plan.target or describe_criteria(where)) + override
         tenant = only_name(where.tenant)
-        interruption: str | None = "stopped early"
         await self._audit.record_start(action, target, reason=reason, tenant=tenant)
         try:
             with suppress_entries():
                 result = await self._run(plan, tally)
-            interruption = None
-            return result
-        finally:
-            await self._audit.record_done(
-                f"{action} finished", target, runs=tally.done, reason=interruption, tenant=tenant
-            )
+        except BaseException:
+            await self._audit.record_interruption(f"{action} finished", target, runs=tally.done, tenant=tenant)
+            raise
+        await self._audit.record_done(f"{action} finished", target, runs=tally.done, tenant=tenant)
+        return result
 
     async def count(self, action: Action, plan: Plan) -> int:
         """Return the number of runs that a dry run of the plan matches."""
@@ -435,7 +433,8 @@ class Bulk:
     async def list_ids(self, action: Action, plan: Plan) -> Sequence[str]:
         """Return the IDs of the runs that a dry run of the plan matches."""
         run_ids: list[str] = []
-        await self.run(action, replace(plan, dry_run=True, on_counted=run_ids.extend), _change_nothing)
+        plan = replace(plan, dry_run=True, on_progress=None, on_counted=run_ids.extend)
+        await self.run(action, plan, _change_nothing)
         return run_ids
 
     def with_runs(self, plan: Plan, function: Callable[[Sequence[Run]], Awaitable[Sequence[ItemResult]]]) -> BulkAction:

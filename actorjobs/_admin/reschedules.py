@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 
@@ -16,16 +16,29 @@ from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.principal import principal_name
 from actorjobs._model.retry import find_deadline_start
 from actorjobs._model.run import Run
-from actorjobs.errors import InvalidOption, RunNotFound
+from actorjobs.errors import InvalidOption, RunNotFound, RunStateConflict
+
+_WHICH_RUNS_MOVE = (
+    "A waiting run moves only if the application has its job and no longer declares its queue, and no worker consumes "
+    "that queue. To change a due time, pass --at or --now."
+)
 
 
 class Reschedules(Command):
     """The command behind `Runs.reschedule` and `Runs.reschedule_many`."""
 
     async def apply_to_one(
-        self, run_id: str, run_at: datetime, *, reason: str | None = None, force: bool = False
+        self,
+        run_id: str,
+        run_at: datetime | None,
+        *,
+        reason: str | None = None,
+        force: bool = False,
+        keep_time: bool = False,
     ) -> RunChange:
-        """Reschedule a run. With `force`, it loses its dependencies."""
+        """Reschedule a run. With `force`, it loses its dependencies. With `keep_time`, only its queue changes."""
+        if keep_time:
+            return await self._move_one(run_id, reason)
         due = to_utc("run_at", run_at)
         if due is None:
             raise InvalidOption(
@@ -42,17 +55,40 @@ class Reschedules(Command):
         await self._audit.record_for_run(run, "reschedule", f" to {due.isoformat()}{override}", reason=reason)
         return RunChange(run, notes=await notes.describe())
 
-    async def apply_to_plan(self, plan: Plan, run_at: datetime | None, reason: str | None) -> BulkResult:
-        """Reschedule the matching runs, except those that are blocked."""
+    async def apply_to_plan(
+        self, plan: Plan, run_at: datetime | None, reason: str | None, *, keep_time: bool = False
+    ) -> BulkResult:
+        """Reschedule the matching runs, except those that are blocked. For `keep_time`, see `apply_to_one`."""
         reason = check_string(reason, "reason")
         notes = CommandNotes(self._services)
+
+        async def move(run_ids: Sequence[str]) -> Mapping[str, ItemResult]:
+            return dict.fromkeys(await self._move(run_ids, reason, notes), True)
 
         async def apply(group: Sequence[Run]) -> Sequence[ItemResult]:
             results = await self._reschedule(group, run_at, reason, notes)
             return [result if isinstance(result, Exception) else result is not None for result in results]
 
-        result = await self._bulk.run("reschedule", plan, self._bulk.with_runs(plan, apply), reason=reason)
-        return replace(result, notes=(*result.notes, *await notes.describe()))
+        action = move if keep_time else self._bulk.with_runs(plan, apply)
+        result = await self._bulk.run("reschedule", plan, action, reason=reason)
+        skips = [_WHICH_RUNS_MOVE] if keep_time and result.skipped else []
+        return replace(result, notes=(*result.notes, *skips, *await notes.describe()))
+
+    async def _move_one(self, run_id: str, reason: str | None) -> RunChange:
+        before = await self._resolve_for("reschedule", run_id)
+        notes = CommandNotes(self._services)
+        run = (await self._move([before.id], reason, notes)).get(before.id)
+        if run is None:
+            raise RunStateConflict(f"Run {before.id} stays in queue {before.queue!r}. {_WHICH_RUNS_MOVE}")
+        await self._audit.record_for_run(run, "reschedule", f" to queue {run.queue}", reason=reason)
+        return RunChange(run, summary=(f"It has moved to queue {run.queue!r}.",), notes=await notes.describe())
+
+    async def _move(self, run_ids: Sequence[str], reason: str | None, notes: CommandNotes) -> Mapping[str, Run]:
+        moved = await self._store.reschedules.move_many(run_ids, self._registry.resolve_queue, principal_name(), reason)
+        for run in moved.values():
+            self._events.run_changed("rescheduled", run, reason=reason, by=principal_name())
+        notes.record_queues(run.queue for run in moved.values())
+        return moved
 
     async def _reschedule(
         self,

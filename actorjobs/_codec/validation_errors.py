@@ -42,6 +42,8 @@ def list_messages(failure: ValidationError) -> list[tuple[tuple[str | int, ...],
 def _safe_message(error: Any) -> str:
     """Return the validator's message, unless it would leak the input into logs."""
     message = one_line(str(error["msg"]))[:_MAX_REASON_LENGTH]
+    if error["type"] in ("enum", "literal_error") and error["loc"][-1:] == ("[key]",) and "'" not in message:
+        return f"{message}, but the keys of a JSON object are strings. Use a StrEnum or an IntEnum as the key's type"
     if error["type"] in _SAFE_TYPES or not _leaks_input(message, error["input"]):
         return message
     return f"Rejected by a validator ({error['type']}, message omitted because it contains the value)"

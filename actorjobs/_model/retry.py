@@ -158,6 +158,8 @@ class Custom:
             InvalidOption: There are too few or too many delays, or a delay is not a
                 duration between 0 and 365 days.
         """
+        if any(isinstance(delay, list | tuple | range) for delay in delays):
+            raise InvalidOption("Pass the delays as separate arguments, as in Custom(10, 30, 120) or Custom(*delays).")
         if not 1 <= len(delays) <= MAX_DELAYS:
             raise InvalidOption(
                 f"Expected 1 to {MAX_DELAYS:,} delays for Custom, got {len(delays)}. "

@@ -40,6 +40,11 @@ def due(at: datetime, state: RunState | None = None) -> dict[str, Any]:
     return _timing(at, state) | _MOVED
 
 
+def moved() -> dict[str, Any]:
+    """Return the values of a waiting run that keeps its due time in another queue, for `update_all`."""
+    return dict(_MOVED)
+
+
 def set_due_times(connection: Connection, due_times: Mapping[str, datetime]) -> None:
     """Apply `due` with a time for each run. This takes two statements, because `update_runs` takes no expressions."""
     update_runs(connection, {run_id: _timing(at) for run_id, at in due_times.items()})

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import wraps
+from inspect import iscoroutinefunction
 from itertools import islice
 from typing import Any, TypeAlias, TypeVar, cast, get_args
 from uuid import UUID
@@ -106,7 +107,11 @@ def with_usage(usage: str) -> Callable[[F], F]:
                     raise
                 raise TypeError(f"{error}. {usage}") from None
 
-        return cast("F", call)
+        @wraps(function)
+        async def call_async(*args: Any, **kwargs: Any) -> Any:
+            return await call(*args, **kwargs)
+
+        return cast("F", call_async if iscoroutinefunction(function) else call)
 
     return decorate
 

@@ -12,7 +12,7 @@ from actorjobs._engine.services import Services
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lifecycle import MANY_WAITS, TERMINAL
 from actorjobs._model.merging import COMMIT
-from actorjobs._model.run import Accepted, Deferred, Observation, RunState, parse_batch_id
+from actorjobs._model.run import Accepted, Deferred, Observation, RunFilter, RunState, parse_batch_id
 from actorjobs._store.records import UnblockResult
 from actorjobs._support.pacing import get_pacing
 from actorjobs._tasks import Background
@@ -129,10 +129,14 @@ class DependencyResolver(Subscriber):
         self._run_ids.append(COMMIT)
         await self._check()
 
-    async def merge(self, run_id: str | None = None) -> None:
-        """Merge all committed deferred runs, or those with the unique key of a run, before returning."""
-        async for result in self._store.dependencies.merge(run_id):
+    async def merge(self, run_ids: Sequence[str] | None = None) -> None:
+        """Merge all committed deferred runs, or those with the unique keys of some runs, before returning."""
+        async for result in self._store.dependencies.merge(run_ids):
             self._publish(result)
+
+    async def merge_for(self, where: RunFilter) -> None:
+        """Merge at least the deferred runs that match a filter, which would otherwise see replaced payloads."""
+        await self.merge()
 
     async def _sweep(self) -> bool:
         started_at = self._clock.monotonic()

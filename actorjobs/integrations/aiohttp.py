@@ -25,7 +25,7 @@ from actorjobs._runtime.runtime import Runtime
 from actorjobs._support.validation import with_usage
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations._tenants import RESOLVE_USAGE, Resolve, check_resolver, resolve_tenant
-from actorjobs.telemetry._tracing.propagation import within_trace_of
+from actorjobs.telemetry._tracing.propagation import join_headers, within_trace_of
 
 __all__ = ["Resolve", "cleanup_ctx", "tenant_middleware", "trace_middleware"]
 
@@ -69,7 +69,7 @@ async def trace_middleware(request: web.Request, handler: Handler) -> web.Stream
     Returns:
         The handler's response.
     """
-    with within_trace_of(request.headers):
+    with within_trace_of(join_headers(request.headers.items())):
         return await handler(request)
 
 

@@ -41,7 +41,7 @@ from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._store.backends.registry import database_path, parse_url
 from actorjobs._support.framework_hooks import around_calls, around_steps, around_threads
 from actorjobs.errors import BrokerUnavailable, InvalidOption, StoreUnavailable, describe
-from actorjobs.telemetry._tracing.propagation import within_trace_of
+from actorjobs.telemetry._tracing.propagation import join_headers, within_trace_of
 
 __all__ = ["ActorJobs"]
 
@@ -166,7 +166,7 @@ class ActorJobs:
         # Opening a SQLite store can need the write lock, which the view's own transaction may hold by then.
         if not self.runtime.is_open and find_dispatcher("") is self.runtime and self._is_embedded:
             self._open()
-        with within_trace_of({name.lower(): value for name, value in request.headers.items()}):
+        with within_trace_of(join_headers(request.headers.items())):
             if self._resolve_tenant is None or request.routing_exception is not None:
                 return call(*args)
             resolved = self._resolve_tenant(request)

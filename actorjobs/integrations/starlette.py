@@ -41,7 +41,7 @@ from actorjobs.integrations._tenants import (
     outside_request,
     resolve_tenant,
 )
-from actorjobs.telemetry._tracing.propagation import within_trace_of
+from actorjobs.telemetry._tracing.propagation import join_headers, within_trace_of
 
 __all__ = ["Opened", "Resolve", "TenantMiddleware", "TraceMiddleware", "lifespan"]
 
@@ -144,7 +144,7 @@ class TraceMiddleware:
         if scope["type"] not in ("http", "websocket"):
             await self._app(scope, receive, send)
             return
-        with within_trace_of(HTTPConnection(scope).headers):
+        with within_trace_of(join_headers(HTTPConnection(scope).headers.items())):
             await self._app(scope, receive, send)
 
 

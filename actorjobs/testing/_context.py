@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import datetime
+from datetime import UTC, datetime
 from itertools import islice
 from typing import Any, TypedDict, TypeVar, overload
 
@@ -47,6 +47,7 @@ class FakeFields(TypedDict, total=False):
         max_attempts: The maximum number of attempts. Defaults to 5.
         tenant: The run's tenant.
         traceparent: The W3C `traceparent`. Defaults to a new trace.
+        inserted_at: The time of the dispatch. Defaults to now.
         deadline: The time at which the attempt times out.
         idempotency_key: The value of `ctx.idempotency_key`. Defaults to the run ID.
         meta: The run's metadata.
@@ -68,6 +69,7 @@ class FakeFields(TypedDict, total=False):
     max_attempts: int
     tenant: Tenant | None
     traceparent: str | None
+    inserted_at: datetime
     deadline: datetime | None
     idempotency_key: str | None
     meta: dict[str, Any]
@@ -109,6 +111,7 @@ class FakeContext(DurableContext[C]):
             max_attempts=fields.get("max_attempts", 5),
             tenant=tenant,
             traceparent=fields.get("traceparent") or new_traceparent(),
+            inserted_at=fields.get("inserted_at") or datetime.now(UTC),
             deadline=fields.get("deadline"),
             app=app,
             _internals=ContextInternals(self._local_backend, idempotency_key, checkpoint=checkpoint),

@@ -36,6 +36,8 @@ from actorjobs.testing._runs import MemoryRuns, NeedsHarness
 class BaseDispatcher(DispatchMixin):
     """A context manager that captures the dispatches in its block as in-memory runs."""
 
+    _is_test_double = True
+
     def __init__(self, jobs: Iterable[Any] = ()) -> None:
         self._definitions = {definition.name: definition for definition in map(get_definition, jobs)}
         self._runs = MemoryRuns()

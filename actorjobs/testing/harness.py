@@ -18,9 +18,11 @@ from uuid import uuid4
 from actorjobs._admin.filters import to_utc
 from actorjobs._engine.events import Dispatched, Subscriber
 from actorjobs._jobs.actor import Actor
+from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._jobs.options.queue import describe_actor
 from actorjobs._jobs.registry import Registry
 from actorjobs._runtime.app_context import AppFactory, check_context
+from actorjobs._runtime.arguments import check_schedules
 from actorjobs._runtime.internals import get_store
 from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs._support.clock import VirtualClock
@@ -83,7 +85,8 @@ class JobHarness:
                 `isolation=` and run in the test's process, so a class can be local, and
                 can use `app`.
             **options: Other `Runtime` arguments, except `clock` and `broker`. With your
-                own runtime, only `context` can be replaced.
+                own runtime, only `context` and `schedules` can be replaced. Pass
+                `schedules=[]` so that a long test performs no ticks.
 
         Raises:
             InvalidOption: An argument is invalid, or `app` is set together with
@@ -98,14 +101,17 @@ class JobHarness:
                     "returns an async context manager as context=."
                 )
             context = partial(nullcontext, app)
+        schedules = options.pop("schedules", None)
+        if schedules is not None:
+            check_schedules(schedules)
         settings = {"store_url": store, "broker_url": EMBEDDED, "namespace": namespace or f"test-{uuid4().hex[:12]}"}
         has_runtime = any(isinstance(job, Runtime) for job in jobs)
         if not has_runtime:
             self.runtime = Runtime(store=store, jobs=jobs, **options)
         elif len(jobs) > 1 or options:
             raise InvalidOption(
-                "Expected a runtime alone, with at most store=, namespace=, start=, actors=, and app= or context=, "
-                "got more arguments. Pass other jobs and options to the runtime itself."
+                "Expected a runtime alone, with at most store=, namespace=, start=, actors=, schedules=, and app= or "
+                "context=, got more arguments. Pass other jobs and options to the runtime itself."
             )
         else:
             self.runtime = next(iter(jobs))
@@ -114,7 +120,7 @@ class JobHarness:
             for job in get_definitions(self.runtime).values():
                 if job.isolation is not None and job.queue not in actors:
                     raise InvalidOption(f"Job {job.name} is isolated, so it cannot share app=. Pass context= instead.")
-        self._configure = partial(_reconfigure, self.runtime, self.clock, context, actors, **settings)
+        self._configure = partial(_reconfigure, self.runtime, self.clock, context, schedules, actors, **settings)
         self._committed = _CommittedRuns()
         self._closing = AsyncExitStack()
 
@@ -236,16 +242,19 @@ def _reconfigure(
     runtime: Runtime,
     clock: VirtualClock,
     context: AppFactory | None,
+    schedules: Sequence[Schedule] | None,
     actors: Mapping[str, type[Actor]],
     **settings: Any,
 ) -> Generator[None]:
-    """Replace a runtime's clock, context (unless it is `None`), actors, and settings in a block."""
+    """Replace a runtime's clock, actors, and settings in a block, and its context and schedules if given."""
     options, overrides = runtime._options, runtime._setting_overrides
     if runtime._opened is not None or options.has_harness:
         raise InvalidOption("This runtime is already open. Enter the harness before the application starts.")
     if context is not None:
         check_context(context)
     runtime._options = replace(options, clock=clock, app=context or options.app, has_harness=True)
+    if schedules is not None:
+        runtime._options = replace(runtime._options, schedules=tuple(schedules))
     runtime._setting_overrides = overrides | settings
     try:
         with runtime._registry.replace_actors(actors):

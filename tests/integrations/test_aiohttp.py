@@ -51,6 +51,15 @@ async def test_tenant_and_trace_context_are_propagated(make_runtime: MakeRuntime
     assert not runtime.is_open
 
 
+async def test_repeated_tracestate_headers_are_joined(make_runtime: MakeRuntime) -> None:
+    runtime = make_runtime(echo)
+    headers = [("Traceparent", TRACEPARENT), ("tracestate", "vendor=1"), ("tracestate", "other=2")]
+    async with TestClient(TestServer(make_app(runtime))) as http:
+        await (await http.get("/task", params={"tenant": "acme"}, headers=headers)).json()
+        [envelope] = [row async for row in envelopes(runtime)]
+    assert (envelope["traceparent"], envelope["tracestate"]) == (TRACEPARENT, "vendor=1,other=2")
+
+
 async def test_tenant_resolver_errors_become_responses(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(echo)
     async with TestClient(TestServer(make_app(runtime))) as http:

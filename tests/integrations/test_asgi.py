@@ -93,6 +93,15 @@ async def test_trace_context_is_propagated(make_runtime: MakeRuntime, path: str)
     assert {name: envelope[name] for name in headers} == headers
 
 
+async def test_repeated_tracestate_headers_are_joined(make_runtime: MakeRuntime) -> None:
+    runtime = make_runtime(echo)
+    headers = [("traceparent", TRACEPARENT), ("tracestate", "vendor=1"), ("tracestate", "other=2")]
+    async with make_client(make_app(runtime)) as http:
+        await http.get("/task", headers=headers)
+        [envelope] = [row async for row in envelopes(runtime)]
+    assert envelope["tracestate"] == "vendor=1,other=2"
+
+
 async def envelopes(runtime: aj.Runtime) -> AsyncGenerator[Mapping[str, Any]]:
     """Yield the rows of all runs."""
     async with runtime.store.engine.connect() as connection:

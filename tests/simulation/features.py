@@ -97,7 +97,7 @@ SLEEPS = {"pack": "charge", "month2": "month1", "reply": "tool"}
 
 MIXINS = ("all_unique", "all_ordered", "all_limited", "all_chunked", "all_callbacks")
 """The settings that add a feature to every job that lacks it, without changing its effects."""
-SETTINGS = (*MIXINS, "all_keyed", "encryption", "fairness", "same_host", "third_worker")
+SETTINGS = (*MIXINS, "all_keyed", "encryption", "fairness", "same_host", "third_worker", "transactions")
 
 UPCASTS = ("bump_version", "use_cents")
 LIMIT_CHANGES = ("add_limit", "raise_limit", "replace_limit", "remove_limit")

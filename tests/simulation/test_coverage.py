@@ -36,7 +36,7 @@ NOT_SIMULATED = {
         Runs.retry(force) Runs.retry_many(force) Runs.cancel_many(force) Batches.retry(force)
     """,
     "Applies only to a schedule that is declared in code.": "Schedules.delete(force)",
-    "Calls Runs.send from a thread.": "Runs.send_sync",
+    "Calls the async method from a thread.": "Runs.send_sync Runs.cancel_many_sync Runs.cancel_many_sync(force)",
 }
 FLAGS = {"again", "children", "force", "from_step"}
 APIS = (
@@ -58,6 +58,7 @@ TOURS = (
     "stop; dispatch plain 1; cancel 1; bulk retry all canceled",
     "stop; dispatch after 1; reschedule 1 2 force; cancel 1 0 children; edit 1; cancel 1 0 force; delete 1 0 force",
     "outage 1; dispatch saga 1; advance 40; retry 1 0 from_step; advance 40; dismiss 1; retry 1 0 any",
+    "enable transactions; stop; dispatch chain 1; cancel 1; dispatch scheduled 2; schedule 2 delete; bulk cancel",
     "stop; dispatch batch 1; batch 1 cancel; batch 1 retry",
     "dispatch scheduled 1; schedule 1 pause; schedule 1 resume; schedule 1 run_now; schedule 1 delete",
     "dispatch plain 1; pause queue default; pause job plain; limit tenant tenant0; scale 1",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -54,6 +55,26 @@ async def test_recorded_jobs_works_alongside_a_runtime(recorded_jobs: RecordingD
         assert (await run.run()).state is aj.RunState.SUCCEEDED
     recorded_jobs.assert_dispatched(mail, Mail(to="ada"), times=1)
     assert SENT == ["eve"]
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+async def test_recorded_jobs_captures_dispatches_on_a_runtime(recorded_jobs, make_runtime, is_open: bool) -> None:
+    runtime = make_runtime(mail)
+    async with runtime.client() if is_open else nullcontext():
+        run = await runtime.dispatch(mail, Mail(to="ada"))
+        [other] = await runtime.dispatch_many([mail.envelope(Mail(to="ada"))])
+        await aj.Producer(broker="amqp://unused.invalid").dispatch(mail, Mail(to="ada"))
+        recorded_jobs.assert_dispatched(mail, Mail(to="ada"), times=3)
+        assert (await run.run()).payload == (await other.run()).payload
+        assert not (is_open and await runtime.runs.list())
+
+
+async def test_harness_replaces_the_schedules_of_a_runtime(job_harness) -> None:
+    runtime = aj.Runtime(jobs=[mail], schedules=[aj.Schedule("often", job=mail, payload=Mail(to="ada"), every=900)])
+    monthly = aj.Schedule("monthly", job=mail, payload=Mail(to="eve"), cron="@monthly")
+    for schedules, names in (([], []), ([monthly], ["monthly"]), (None, ["often"])):
+        async with job_harness(runtime, schedules=schedules):
+            assert [schedule.name for schedule in await runtime.schedules.list()] == names
 
 
 async def test_recording_does_not_leak_into_later_tests() -> None:

@@ -34,7 +34,8 @@ class BulkCommand:
     @classmethod
     def for_filter(cls, runs: Runs, action: str, selection: Any, options: Mapping[str, Any]) -> Self:
         """Create a command for the runs that `selection`, a `BulkOptions`, matches."""
-        return cls(runs, action, plan_action(action, selection, again=options.get("again", False)), options)
+        flags = {name: options[name] for name in ("again", "keep_time") if name in options}
+        return cls(runs, action, plan_action(action, selection, **flags), options)
 
     @classmethod
     async def for_ids(

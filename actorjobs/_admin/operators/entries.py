@@ -7,7 +7,7 @@ A JSON parser rounds every fraction to a float. Here, a fraction stays a `Decima
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from decimal import Decimal
 from typing import Any, NamedTuple, TypeAlias, cast
 
@@ -18,6 +18,8 @@ from actorjobs._jobs.definition import Definition
 from actorjobs.errors import PayloadInvalid
 
 Path: TypeAlias = tuple[str | int, ...]
+
+_PROBE = "actorjobs-probe"
 
 
 class Problem(NamedTuple):
@@ -52,6 +54,41 @@ def load_exact(text: str | bytes) -> Any:
 def read_payload(definition: Definition, value: Any) -> Any:
     """Convert the result of `parse_exact` to a JSON payload for a job."""
     return keep_digits(value, Shape.from_schema(build_schema(definition.payload.codec)))
+
+
+def read_typed_payload(definition: Definition, value: Any, *, by_name: bool = False) -> Any:
+    """Call `read_payload` for JSON that a person has written. For `by_name`, see `TypeCodec.adopt`.
+
+    Raises:
+        EntryInvalid: The job would discard a key that is probably meant for an omitted field.
+    """
+    shape = Shape.from_schema(build_schema(definition.payload.codec))
+    payload = keep_digits(value, shape)
+    # Only validation knows which keys it reads, given aliases and validators. A key is unread if any value will do.
+    for (key, field), (members, path) in dict(_find_misspelled_keys(payload, shape, ())).items():
+        original, members[key] = members[key], {_PROBE: _PROBE}
+        try:
+            is_discarded = _PROBE not in definition.payload.encode(payload, by_name=by_name).text
+        except PayloadInvalid:
+            is_discarded = False
+        members[key] = original
+        if is_discarded:
+            raise EntryInvalid(Problem((*path, key), f"This key would be discarded. Did you mean {field!r}?"))
+    return payload
+
+
+def _find_misspelled_keys(value: Any, shape: Shape, path: Path) -> Iterator[tuple[tuple[str, str], tuple[Any, Path]]]:
+    """Yield each key that resembles an omitted field, with that field, and then its object and the object's path."""
+    if isinstance(value, list):
+        for index, (item, item_shape) in enumerate(shape.pair_items(cast("Sequence[Any]", value))):
+            yield from _find_misspelled_keys(item, item_shape, (*path, index))
+    elif isinstance(value, dict):
+        members = cast("dict[str, Any]", value)
+        for key, field in shape.match_omitted_fields(members).items():
+            yield (key, field), (members, path)
+        for key, item in members.items():
+            if isinstance(item, dict | list):
+                yield from _find_misspelled_keys(item, shape.get_member(members, key), (*path, key))
 
 
 def read_message(definition: Definition | None, name: str, value: Any) -> Any:

@@ -10,6 +10,7 @@ from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 
 from actorjobs._codec import TypeCodec
+from actorjobs._support.text import closest_match
 
 Schema: TypeAlias = Mapping[str, Any]
 
@@ -17,6 +18,8 @@ ANY: Final = "any"
 DECIMAL: Final = "decimal"
 NAIVE_DATETIME: Final = "naive-date-time"
 
+_MIN_SIMILARITY: Final = 0.85
+"""The `difflib` similarity at which a key counts as misspelled, which allows about one typo."""
 _UNDECLARED_REFERENCE: Final = {"$ref": "#/$defs/Undeclared"}
 _UNDECLARED_VARIANTS: Final[Sequence[Schema]] = [
     {},
@@ -128,6 +131,20 @@ class Shape:
             return None
         return [name for variant in variants for name in variant["properties"]]
 
+    def match_omitted_fields(self, value: Mapping[str, Any]) -> dict[str, str]:
+        """Map each unexpected key of an object to the key of an omitted field that it closely resembles."""
+        expected: set[str] = set()
+        omitted: dict[str, str] = {}
+        for variant in self._select_objects(value):
+            for name, field in variant.get("properties", {}).items():
+                keys = field.get("aliases") or [name]
+                expected.update(keys)
+                if not any(key in value for key in keys):
+                    omitted |= {_normalize_key(spelling): keys[0] for spelling in (name, *keys)}
+        unexpected = (key for key in value if omitted and key not in expected)
+        matches = {key: closest_match(_normalize_key(key), omitted, _MIN_SIMILARITY) for key in unexpected}
+        return {key: omitted[match] for key, match in matches.items() if match is not None}
+
     def get_member(self, value: Mapping[str, Any], key: str) -> Shape:
         """Return the shape of an object's member, given its name or alias."""
         schemas = [schema for variant in self._select_objects(value) for schema in _find_members(variant, key)]
@@ -150,6 +167,11 @@ class Shape:
         if len(objects) == 1:
             return objects
         return [variant for variant in objects if _has_same_tags(variant, value)] or objects
+
+
+def _normalize_key(key: str) -> str:
+    """Remove the differences between `unit_price`, `unitPrice`, and a heading such as `Unit Price`."""
+    return "".join(filter(str.isalnum, key.casefold()))
 
 
 def _has_same_tags(variant: Schema, value: Mapping[str, Any]) -> bool:

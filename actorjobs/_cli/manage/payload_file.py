@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Final, NamedTuple
 
-from actorjobs._codec import MAX_SIZE
+from actorjobs._codec import MAX_SIZE, parse
 from actorjobs._support.decoding import decode_text
 from actorjobs.errors import InvalidOption, PayloadInvalid
 
@@ -53,6 +53,7 @@ class PayloadFile:
 
     def load(self, source: IO[bytes], validate: Callable[[str], object], *, lists: bool, skip_invalid: bool) -> None:
         """Copy the valid lines, and record the others. See `open_payload_file`."""
+        first = None
         for number, raw in enumerate(iter(lambda: source.readline(_READ_LIMIT), b""), start=1):
             if _is_truncated(raw):
                 self._reject(number, f"Expected one payload per line, of at most {MAX_SIZE:,} bytes. {_ARRAY_ADVICE}")
@@ -65,7 +66,13 @@ class PayloadFile:
                     raise PayloadInvalid(
                         f"Expected one payload per line in {self._name}, got a JSON array. {_ARRAY_ADVICE}"
                     )
+                first = first or text
                 self._add(Line(number, text), validate)
+        if first is not None and not self.valid_count and not _resembles_payload(first):
+            raise PayloadInvalid(
+                f"Expected {self._name} to be JSON Lines, with a whole JSON payload on each line. Convert a CSV file "
+                "or a spreadsheet first. To put indented JSON on one line, run: jq -c . indented.json > lines.jsonl"
+            )
         self._copy.flush()
 
     def read_chunks(self) -> Iterator[list[Line]]:
@@ -113,7 +120,7 @@ def open_payload_file(
 
     Raises:
         InvalidOption: The file cannot be read or copied.
-        PayloadInvalid: The file is not UTF-8, or is a JSON array.
+        PayloadInvalid: The file is not UTF-8, or is not JSON Lines.
     """
     is_stdin = str(path) == "-"
     name = "standard input" if is_stdin else str(path)
@@ -133,6 +140,15 @@ def open_payload_file(
                 f"Cannot copy {name} to a temporary file: {error.strerror}. Set TMPDIR to use another directory."
             ) from None
         yield file
+
+
+def _resembles_payload(text: str) -> bool:
+    """Return `True` for a line of JSON, or for a mistyped object or array, whose own error says more."""
+    try:
+        parse(text)
+    except PayloadInvalid:
+        return text.startswith(("{", "[")) and not text.endswith(("{", "[", ","))
+    return True
 
 
 def _is_truncated(raw: bytes) -> bool:

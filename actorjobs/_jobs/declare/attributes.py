@@ -7,6 +7,7 @@ from inspect import getattr_static, iscoroutinefunction
 from types import FunctionType
 from typing import Any, Final
 
+from actorjobs._jobs.dispatch.hints import FOREIGN_METHODS
 from actorjobs._jobs.options.foreign import FOREIGN_HOOKS, FOREIGN_OPTIONS, RETRY_HINT
 from actorjobs._jobs.options.spec import JOB_CHECKS
 from actorjobs._support.annotations import get_annotations
@@ -15,7 +16,9 @@ from actorjobs.errors import InvalidOption, describe
 
 _OPTIONS: Final = ("name", "chunk", "backoff", *JOB_CHECKS)
 _HOOKS: Final = ("perform", "perform_chunk", "backoff", "upcast")
-_ORDINARY_ATTRIBUTES: Final = frozenset({"encryptor", "failed", "message", "migrations", "names", "tile", "tracer"})
+_ORDINARY_ATTRIBUTES: Final = frozenset(
+    {"delays", "encryptor", "failed", "message", "migrations", "names", "tile", "tracer"}
+)
 """Names that resemble an option or a hook, but are more likely to be the application's."""
 _MIN_SIMILARITY: Final = 0.85
 """The `difflib` similarity at which a name counts as misspelled, which allows about one typo."""
@@ -40,7 +43,7 @@ def check_attributes(cls: type[Any], base: type) -> None:
             continue
         value = vars(owner)[name]
         if name in _OPTIONS:
-            if getattr_static(cls, name) is not value:
+            if getattr_static(cls, name) is not value and name not in FOREIGN_METHODS:  # Their hints defer to a mixin.
                 raise InvalidOption(
                     f"{owner.__name__}.{name} has no effect, because {base.__name__} overrides it. "
                     f"List {owner.__name__} first among the base classes."

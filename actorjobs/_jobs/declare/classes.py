@@ -439,7 +439,7 @@ class Job(Generic[P, R, C]):
         return Dispatchable[P, R](get_class_definition(cls)).key(key)
 
 
-_RESERVED: Final = frozenset(name for name in dir(Job) if not name.startswith("__")) | {"name", *JOB_CHECKS}
+_RESERVED: Final = frozenset(name for name in dir(Job) if not name.startswith("__")) | {"name", *JOB_CHECKS} - {"delay"}
 
 
 add_dispatch_hints(Job)  # After `_RESERVED`, so that subclasses can use these names.
@@ -566,6 +566,7 @@ def _define_class(cls: type[Job[Any, Any, Any]], local_names: Mapping[str, Any])
         payload=ModelPayload(payload),
         result=result,
         script=f"{cls.__module__}:{cls.__qualname__}",
+        members=[perform, *vars(cls).values()],
         options=_collect_options(cls),
         constructor=constructor,
         cls=cls,
@@ -579,6 +580,8 @@ def _define_class(cls: type[Job[Any, Any, Any]], local_names: Mapping[str, Any])
 def _collect_options(cls: type[Job[Any, Any, Any]]) -> dict[str, Any]:
     """Collect the options of a class and its bases."""
     options = {name: getattr(cls, name) for name in JOB_CHECKS if hasattr(cls, name)}
+    if callable(options.get("delay")) or any(field.name == "delay" for field in _get_fields(cls)):
+        options.pop("delay", None)  # A method or a constructor argument may have this common name.
     for name in TIME_LIMITS:
         if not any(name in vars(owner) for owner in cls.__mro__ if owner is not Job):
             del options[name]  # Only an explicit `None` turns off the runtime's default.

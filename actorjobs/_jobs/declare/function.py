@@ -148,6 +148,7 @@ class JobDecorator:
                 payload=ModelPayload(signature.payload) if takes_model else ParametersPayload(signature.parameters),
                 result=signature.result,
                 script=f"{function.__module__}:{function.__qualname__}",
+                members=[function],
                 options=self._options,
                 chunk=self._chunk,
                 function=function,

@@ -29,7 +29,7 @@ class JobRef(Dispatchable[P, R], Generic[P, R]):
     other service's retry policy and timeout apply, unless you override them with
     `options(retry=..., timeout=...)`. Its limits and its deadline apply too.
 
-    Only a sender can apply `queue`, `priority`, `unique`, `expires_in`, `retention`,
+    Only a sender can apply `queue`, `priority`, `delay`, `unique`, `expires_in`, `retention`,
     `tags`, and `trace`. If the job declares any of them, repeat them in `options()`.
     A job's `expires_in=None` turns off the sender's `JobDefaults` only if the sender's
     runtime has registered the job.

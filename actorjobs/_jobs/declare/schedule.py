@@ -15,7 +15,7 @@ from actorjobs._jobs.declare.classes import Job
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable
 from actorjobs._jobs.options.spec import check_schedule_name
 from actorjobs._jobs.options.unique import may_replace
-from actorjobs._model.run import Envelope, new_id, new_traceparent
+from actorjobs._model.run import Envelope, new_id, new_traceparent, without_job_delay
 from actorjobs._model.timing import Misfire, Overlap, Timing
 from actorjobs._support.clock import Duration
 from actorjobs.errors import InvalidOption, describe
@@ -162,7 +162,7 @@ class Schedule:
             start_at=start_at,
             end_at=end_at,
         )
-        self.envelope = _build_envelope(job, payload).model_copy(update=_CLEARED_FIELDS)
+        self.envelope = without_job_delay(_build_envelope(job, payload)).model_copy(update=_CLEARED_FIELDS)
         if self.envelope.idempotency_key is not None or self.envelope.run_at is not None:
             raise InvalidOption(
                 "A schedule sets the idempotency key and start time of its runs. Remove idempotency_key= and run_at=."

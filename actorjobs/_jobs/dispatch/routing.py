@@ -299,6 +299,12 @@ def find_override() -> Dispatcher | None:
     return _global_overrides[-1] if override is None and _global_overrides else override
 
 
+def find_test_double() -> Dispatcher | None:
+    """Return the active test double, which also captures the dispatches that name a runtime or a producer."""
+    override = find_override()
+    return override if getattr(override, "_is_test_double", False) else None
+
+
 def find_dispatcher(job: str) -> Dispatcher:
     """Return the dispatcher to use for a job.
 

@@ -72,6 +72,8 @@ class JobSignature:
         version: The current version of the payload format.
         max_size: The size limit for the payload and the result, in bytes of JSON.
         deadline: The time limit for a whole durable run, in seconds.
+        code: A digest of the handler's code.
+        is_redefined: Whether this process has defined the job with other code before.
         template: The envelope fields that all runs of the job share.
         returns_none: Whether `None` is a valid result.
         validated: The envelopes that this job has already validated.
@@ -85,6 +87,8 @@ class JobSignature:
     version: int = 1
     max_size: int = LIMITS.payload
     deadline: float | None = None
+    code: int = field(default=0, repr=False)
+    is_redefined: bool = field(default=False, repr=False)
     template: Mapping[str, Any] = field(init=False, repr=False)
     returns_none: bool = field(init=False, repr=False)
     validated: ValidationCache = field(init=False, repr=False, default_factory=ValidationCache)

@@ -60,6 +60,7 @@ class ChunkContext(JobContext[C]):
             max_attempts=first.max_attempts,
             tenant=None if is_mixed else first.tenant,
             traceparent=traceparent or first.traceparent,
+            inserted_at=first.inserted_at,
             deadline=first.deadline,
             app=first.app,
             cancel_reason=first.cancel_reason,

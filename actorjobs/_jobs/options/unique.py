@@ -14,11 +14,12 @@ from typing import Any, Final, Literal, TypeAlias, cast
 import orjson
 
 from actorjobs._codec import decode, encode
+from actorjobs._jobs.options.foreign import DEBOUNCE_HINT
 from actorjobs._model.merging import TIMING_KEY
 from actorjobs._model.run import Envelope
 from actorjobs._model.unique_digest import HASH_LENGTH, DigestKind, UniqueDigest
 from actorjobs._support.clock import Duration, seconds
-from actorjobs._support.validation import check_choice, check_fields, normalize_name, set_fields
+from actorjobs._support.validation import check_choice, check_fields, normalize_name, set_fields, with_usage
 from actorjobs.errors import InvalidOption, describe
 
 While: TypeAlias = Literal["active", "queued"]
@@ -50,13 +51,13 @@ class Unique:
     Example:
         ```python
         # Allow one unfinished run per customer.
-        @aj.job("search:reindex", unique=aj.Unique(["customer_id"]))
+        @aj.job("search:reindex", unique=aj.Unique("customer_id"))
         async def reindex(customer_id: int) -> None: ...
 
 
         # Debounce: start 10 seconds after the last dispatch.
-        debounce = aj.Unique(while_="queued", on_conflict="replace", max_wait=60)
-        await reindex.options(unique=debounce, delay=10).dispatch(42)
+        @aj.job("meters:sum", delay=10, unique=aj.Unique("meter_id", on_conflict="replace", max_wait=60))
+        async def sum_meter(meter_id: int) -> None: ...
         ```
     """
 
@@ -67,9 +68,10 @@ class Unique:
     max_wait: float | None
     _has_default_while: bool = field(repr=False, compare=False)
 
+    @with_usage(DEBOUNCE_HINT)
     def __init__(
         self,
-        by: Iterable[str] | None = None,
+        by: str | Iterable[str] | None = None,
         *,
         while_: While | None = None,
         period: Duration | None = None,
@@ -79,8 +81,8 @@ class Unique:
         """Create a uniqueness rule.
 
         Args:
-            by: The names of 1 to 20 payload fields or constructor arguments to compare.
-                By default, all of them are compared.
+            by: The name of the payload field or constructor argument to compare, or 1 to
+                20 names. By default, all of them are compared. `None` is a value like any other.
             while_: `"active"` holds the key until the run finishes, and `"queued"`
                 holds it until the run first starts. The default is `"active"`. If a job
                 declares `on_conflict="replace"` with `by` and no `period`, its default is
@@ -153,6 +155,8 @@ class Unique:
             raise InvalidOption(
                 f"unique has an unknown key {sorted(map(str, unknown))[0][:40]!a}. Valid keys: {', '.join(_FIELDS)}."
             )
+        if isinstance(arguments.get("by"), str):
+            raise InvalidOption("unique must be a JSON object produced by Unique.to_json(), in which by is a list.")
         return cls(arguments.pop("by", None), **arguments)
 
 
@@ -289,13 +293,18 @@ def check_unique(value: object, name: str) -> Unique | None:
     if value is False:
         return None
     if not isinstance(value, Unique):
-        raise InvalidOption(f"{name} must be a Unique, as in unique=Unique(by=('email',)), got {describe(value)}.")
+        raise InvalidOption(f"{name} must be a Unique, as in unique=Unique(by='email'), got {describe(value)}.")
     return value
 
 
 def _check_by(by: Iterable[str]) -> tuple[str, ...]:
-    if isinstance(by, str) or not isinstance(by, list | tuple | set | frozenset):
-        raise InvalidOption(f"by must be a list of field names, as in by=('email',), got {describe(by)}.")
+    if isinstance(by, str):
+        by = [by]
+    if not isinstance(by, list | tuple | set | frozenset):
+        raise InvalidOption(
+            f"by must be a field's name or a list of names, as in by='email', got {describe(by)}. "
+            "To exempt a dispatch from the rule, use options(unique=False)."
+        )
     names = tuple(map(normalize_name, cast("Iterable[object]", by)))
     has_invalid_name = not all(isinstance(name, str) and name for name in names)
     if has_invalid_name or not 1 <= len(names) <= _MAX_FIELDS:

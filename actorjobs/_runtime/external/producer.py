@@ -18,6 +18,7 @@ from actorjobs._jobs.dispatch.routing import (
     RunReader,
     close_dispatcher,
     dispatching_through,
+    find_test_double,
     open_dispatcher,
     with_step_key,
 )
@@ -200,7 +201,7 @@ class Producer(DispatchMixin, Dispatcher):
         return False
 
     async def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RunHandle[Any]:
-        return await build_request(job, *args, **kwargs).send(self)
+        return await build_request(job, *args, **kwargs).send(find_test_double() or self)
 
     async def dispatch_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> NoReturn:
         """Reject an atomic dispatch, which RabbitMQ cannot provide.

@@ -217,6 +217,8 @@ class JobRecorder:
         template = {"job": job} if definition is None else definition.template
         fields: dict[str, Any] = {"traceparent": new_traceparent(), **inherited_fields(), **template}
         message_fields = _read_fields(message)
+        if "run_at" in message_fields:
+            fields.pop("delay", None)  # It is the job's.
         fields |= message_fields
         _check_allowed(queue, self._queues[queue], job, fields.get("tenant"))
         producer_options = message.read_options()

@@ -53,11 +53,12 @@ class Commands(Repository):
 
     def _update_queues(
         self, connection: Connection, rows: Sequence[SummaryRow], resolve_queue: ResolveQueue | None
-    ) -> None:
-        """Move retried runs out of the queues that the caller does not declare, and no worker consumes."""
+    ) -> Sequence[SummaryRow]:
+        """Move runs out of the queues that the caller does not declare and no worker consumes, and return them."""
         if resolve_queue is None:
-            return
+            return ()
         retired = [row for row in rows if resolve_queue(row.job, row.queue) != row.queue]
         workers = fetch_workers(self._context, connection) if retired else ()
-        moved = (row for row in retired if not active_metadata(workers, row.queue))
+        moved = [row for row in retired if not active_metadata(workers, row.queue)]
         update_runs(connection, {row.id: {"queue": resolve_queue(row.job, row.queue)} for row in moved})
+        return moved

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 
 from sqlalchemy import Connection, select
@@ -20,7 +20,7 @@ from actorjobs._store.schema.bulk import delete_among, update_all, update_runs
 from actorjobs._store.schema.columns import Values
 from actorjobs._store.schema.tables import dependencies
 from actorjobs._store.sql.run_types import RunRow
-from actorjobs._store.transitions.commands import Commands
+from actorjobs._store.transitions.commands import Commands, ResolveQueue
 from actorjobs._store.uniqueness.keys import has_released_key
 from actorjobs._store.uniqueness.reacquisition import reacquire_unique_keys
 from actorjobs.errors import DuplicateRun, RunStateConflict
@@ -72,6 +72,29 @@ class RescheduleStore(Commands):
         delete_among(connection, dependencies.c.dependent_id, [row.id for row in moved if row.is_blocked])
         updated = self._reread(connection, moved)
         return [rejected.get(run_id) or updated.get(run_id) for run_id in run_ids]
+
+    @writes
+    def move_many(
+        self,
+        connection: Connection,
+        run_ids: Sequence[str],
+        resolve_queue: ResolveQueue,
+        by: str | None,
+        reason: str | None,
+    ) -> Mapping[str, Run]:
+        """Move waiting runs out of removed queues, without changing their due times, and return them by ID."""
+        context = self._context
+        waiting = [row for row in self._lock_rows(connection, RunRow, run_ids) if row.is_waiting]
+        moved = self._update_queues(connection, waiting, resolve_queue)
+        now = context.now(connection)
+        pin(context, connection, [row.id for row in moved], now)
+        update_all(connection, (row.id for row in moved), **states.moved())
+        events: list[Values] = []
+        for row in moved:
+            description = f"moved out of queue {row.queue}" + (f" ({reason})" if reason else "")
+            events += build_events([row], "rescheduled", RunState(row.state), now, description, by)
+        record_events(connection, events)
+        return self._reread(connection, moved)
 
 
 def _check_named(connection: Connection, row: RunRow, *, force: bool) -> None:

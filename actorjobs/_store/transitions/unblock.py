@@ -230,25 +230,28 @@ class DependencyStore(Repository):
         result = await self._advance(self._find_missed)
         return replace(result, due=(*result.due, *woken.due), has_more=result.has_more or woken.has_more)
 
-    async def merge(self, run_id: str | None = None) -> AsyncIterator[UnblockResult]:
-        """Merge all deferred runs, or those with the unique key of a run, and yield each group's result.
+    async def list_deferred(self, run_ids: Sequence[str] | None = None) -> Sequence[str]:
+        """Return the IDs of all deferred runs, or of those with the unique keys of some runs."""
+        if not self._context.dialect.syntax.locks:
+            return ()
+        return await self._context.database.read(partial(list_deferred, self._context, run_ids=run_ids))
+
+    async def merge(self, run_ids: Sequence[str] | None = None) -> AsyncIterator[UnblockResult]:
+        """Merge all deferred runs, or those with the unique keys of some, and yield each group's result.
 
         Unlike `unblock`, this waits for the runs that another process is merging. If it
         merges all runs, it leaves those that stay locked to the sweep, because an
         application's open transaction must not hold up unrelated work.
         """
-        context = self._context
-        if not context.dialect.syntax.locks:
-            return
-        for waits in (False, True) if run_id is None else (True,):
-            deferred_ids = await context.database.read(partial(list_deferred, context, run_id=run_id))
+        for waits in (False, True) if run_ids is None else (True,):
+            deferred_ids = await self.list_deferred(run_ids)
             if not deferred_ids:
                 return
             for group in batched(deferred_ids, BATCH_SIZE):
                 try:
-                    yield await self._merge_group(list(group), waits=waits, has_timeout=run_id is None)
+                    yield await self._merge_group(list(group), waits=waits, has_timeout=run_ids is None)
                 except LockTimeout:
-                    if run_id is not None:
+                    if run_ids is not None:
                         raise
 
     @writes

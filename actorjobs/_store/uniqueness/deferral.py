@@ -133,16 +133,15 @@ def catch_up(values: Values, now: datetime) -> Values:
     return {**values, **_build_position(values["available_at"], values["inserted_at"]), "available_at": now}
 
 
-def list_deferred(context: StoreContext, connection: Connection, run_id: str | None) -> list[str]:
-    """Return the IDs of all deferred runs, or of those with the unique key of one, in dispatch order."""
-    if run_id is None:
+def list_deferred(context: StoreContext, connection: Connection, run_ids: Sequence[str] | None) -> list[str]:
+    """Return the IDs of all deferred runs, or of those with the unique keys of some, in dispatch order."""
+    if run_ids is None:
         return list(connection.scalars(_DEFERRED_IDS.where(runs.c.namespace == context.namespace)))
-    run = context.fetch_by_id(connection, KeyedRun, [run_id]).get(run_id)
-    if run is None or run.unique_digest is None:
-        return []
-    key = _to_range(run.tenant, run.job, run.unique_digest)
-    [duplicates] = fetch_in_ranges(context, connection, KeyedRun, "unique_digest", [key], latest=True)
-    return [duplicate.id for duplicate in sorted(duplicates, key=lambda duplicate: duplicate.dispatch_order)]
+    named = context.fetch_by_id(connection, KeyedRun, run_ids).values()
+    keys = [_to_range(run.tenant, run.job, run.unique_digest) for run in named if run.unique_digest is not None]
+    groups = fetch_in_ranges(context, connection, KeyedRun, "unique_digest", keys, latest=True)
+    orders = {duplicate.id: duplicate.dispatch_order for duplicates in groups for duplicate in duplicates}
+    return sorted(orders, key=orders.__getitem__)
 
 
 def replace_with_aliases(context: StoreContext, connection: Connection, holder_ids: Mapping[str, str]) -> None:

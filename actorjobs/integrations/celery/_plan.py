@@ -14,7 +14,7 @@ from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable
 from actorjobs._jobs.payloads import ParametersPayload
 from actorjobs._jobs.subscriptions import is_pattern
 from actorjobs._model.durable import GENERATED_KEY
-from actorjobs._model.run import After, Envelope
+from actorjobs._model.run import After, Envelope, without_job_delay
 from actorjobs._runtime.runtime import Runtime, get_definitions
 from actorjobs.errors import ActorJobsError, PayloadInvalid, UnknownJob
 from actorjobs.integrations.celery._names import get_celery_queue, job_name, queue_name
@@ -217,7 +217,8 @@ def _build_dependent_envelope(
         _reject_lossy(definition, named)
         step = ArgsDispatchable[..., Any](definition).options(**options).step(**named)
         input_fields = names[0]
-    return step._request.envelope.model_copy(update={"after": (After(id=previous.id, input_fields=input_fields),)})  # pyright: ignore[reportPrivateUsage]
+    envelope = without_job_delay(step._request.envelope)  # pyright: ignore[reportPrivateUsage]
+    return envelope.model_copy(update={"after": (After(id=previous.id, input_fields=input_fields),)})
 
 
 def _reject_lossy(definition: Definition, arguments: Mapping[str, Any]) -> None:

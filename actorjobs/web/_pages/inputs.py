@@ -190,7 +190,8 @@ class Input:
             return
         for key in members:
             if key not in names and key not in self._shown_parts:
-                raise EntryInvalid(Problem((*path, key), f"There is no such field.{did_you_mean(key, names)}"))
+                hint = did_you_mean(key.casefold(), names) or did_you_mean(key, names)
+                raise EntryInvalid(Problem((*path, key), f"There is no such field.{hint}"))
 
     def _read_date(self, value: Any, shape: Shape, path: Path) -> Any:
         text = str(value).strip()

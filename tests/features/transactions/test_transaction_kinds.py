@@ -130,6 +130,10 @@ async def test_writes_follow_the_transaction(postgres_url: str, begin: Begin) ->
             await runtime.runs.send(waiting.id, "approved", True, tx=tx)
         stored = await runtime.schedules.put(aj.Schedule("nightly", job=mail.envelope(7), every=60), tx=tx)
         assert stored.name == "nightly"
+        await runtime.schedules.put(aj.Schedule("hourly", job=mail.envelope(8), every=60), tx=tx)
+        await runtime.schedules.delete("hourly", tx=tx)
+        await runtime.runs.cancel(first.id, tx=tx)
+        assert (await runtime.runs.cancel_many(job=listen, tx=tx)).done == 1
         assert await snapshot() == (0, 0, [])
         return first
 
@@ -145,7 +149,8 @@ async def test_writes_follow_the_transaction(postgres_url: str, begin: Begin) ->
         assert await snapshot() == (0, 0, [])
         async with begin(postgres_url) as tx:
             first = await write(tx)
-        assert await snapshot() == (7, 1, ["put", "send"])
+        assert await snapshot() == (7, 1, ["cancel", "cancel", "cancel finished", "delete", "put", "put", "send"])
+        assert len(await runtime.runs.list(state="canceled")) == 2
         assert (await first.run()).payload == {"order": 1}
 
 

@@ -163,7 +163,7 @@ class _Player:
         # Allowed ("Until the merge"): an operation on the earlier run's ID doesn't see the dispatch.
         run = await _capture(self._runtime.runs.get(run_id))
         if isinstance(run, Run) and not run.is_blocked:
-            await self._runtime._session._resolver.merge(run.id)
+            await self._runtime._session._resolver.merge([run.id])
 
     def _describe(self, value: object) -> object:
         """Describe a result without its IDs, which are random."""
