@@ -86,10 +86,10 @@ class _Resolver(DependencyResolver):
             await self.merge(await self._store.runs.filter_ids(where, deferred_ids))
 
 
-async def check_snapshot(joined: Store, committed_ids: Sequence[str]) -> None:
-    """Raise `StoreUnavailable` if the caller's transaction cannot see one of these runs."""
-    if len(await joined.runs.filter_ids(RunFilter(), committed_ids)) < len(committed_ids):
+async def check_snapshot(joined: Store, where: RunFilter, run_ids: Sequence[str]) -> None:
+    """Raise `StoreUnavailable` if a transaction's snapshot and the latest commits disagree on which runs match."""
+    if await joined.runs.filter_ids(where, run_ids) != await joined.runs.filter_ids(where, run_ids, lock=True):
         raise StoreUnavailable(
-            "Nothing was changed, because a matching run was committed after your transaction's first read, and "
-            "REPEATABLE READ hides it. Retry the transaction from the beginning, or use READ COMMITTED."
+            "Nothing was canceled, because another transaction has changed a run since your transaction's first read, "
+            "and REPEATABLE READ hides that. Retry the transaction from the beginning, or use READ COMMITTED."
         )

@@ -68,6 +68,15 @@ def closest_match(name: str, candidates: Iterable[str], cutoff: float = 0.6) -> 
     return matches[0] if matches else None
 
 
+def find_misspelled(name: str, known_names: Iterable[str]) -> str | None:
+    """Return the known name that differs from `name` by about one typo, if any."""
+    # A different first letter makes another word, such as "headline" or "entries".
+    candidates = [known for known in known_names if known[:1] == name[:1]]
+    # In a short name, two swapped letters lower the similarity too much.
+    transposed = next((known for known in candidates if sorted(known) == sorted(name)), None)
+    return transposed or closest_match(name, candidates, cutoff=0.85)
+
+
 def did_you_mean(name: str, candidates: Iterable[str], cutoff: float = 0.6) -> str:
     """Return `" Did you mean 'x'?"` to append to a full sentence, or `""`."""
     match = closest_match(name, candidates, cutoff)

@@ -94,8 +94,8 @@ def check_fields(option: str, referenced: Iterable[str], available: Iterable[str
         )
 
 
-def with_usage(usage: str) -> Callable[[F], F]:
-    """Append `usage` to the `TypeError` for a call that does not match the signature."""
+def with_usage(usage: str, *, keyword: str | None = None) -> Callable[[F], F]:
+    """Append `usage` to the `TypeError` for a call that does not match the signature, and has `keyword` if given."""
 
     def decorate(function: F) -> F:
         @wraps(function)
@@ -104,6 +104,8 @@ def with_usage(usage: str) -> Callable[[F], F]:
                 return function(*args, **kwargs)
             except TypeError as error:
                 if error.__traceback__ and error.__traceback__.tb_next:  # The function's body raised the error.
+                    raise
+                if keyword is not None and keyword not in kwargs:
                     raise
                 raise TypeError(f"{error}. {usage}") from None
 

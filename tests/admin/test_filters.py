@@ -55,7 +55,7 @@ def test_time_is_converted_to_utc(name: str) -> None:
         ({"queue": 1.5}, "got float"),
         ({"queue": ["mail", None]}, "got NoneType"),
         ({"tag": 7}, "tag must be a string"),
-        ({"payload": {"id": 7}}, "payload must be a string"),
+        ({"payload": {"id": 7.5}}, "a string, an integer, or a UUID"),
         ({"payload": {7: "id"}}, "payload must be a string"),
         ({"has_journal": "no"}, "True, False or None"),
         ({"since": NOON.replace(tzinfo=None)}, "with a time zone"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, lru_cache
 from typing import Any, Final, TypeAlias, cast
@@ -10,7 +11,7 @@ from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 
 from actorjobs._codec import TypeCodec
-from actorjobs._support.text import closest_match
+from actorjobs._support.text import find_misspelled
 
 Schema: TypeAlias = Mapping[str, Any]
 
@@ -18,8 +19,6 @@ ANY: Final = "any"
 DECIMAL: Final = "decimal"
 NAIVE_DATETIME: Final = "naive-date-time"
 
-_MIN_SIMILARITY: Final = 0.85
-"""The `difflib` similarity at which a key counts as misspelled, which allows about one typo."""
 _UNDECLARED_REFERENCE: Final = {"$ref": "#/$defs/Undeclared"}
 _UNDECLARED_VARIANTS: Final[Sequence[Schema]] = [
     {},
@@ -142,7 +141,7 @@ class Shape:
                 if not any(key in value for key in keys):
                     omitted |= {_normalize_key(spelling): keys[0] for spelling in (name, *keys)}
         unexpected = (key for key in value if omitted and key not in expected)
-        matches = {key: closest_match(_normalize_key(key), omitted, _MIN_SIMILARITY) for key in unexpected}
+        matches = {key: _find_similar(_normalize_key(key), omitted) for key in unexpected}
         return {key: omitted[match] for key, match in matches.items() if match is not None}
 
     def get_member(self, value: Mapping[str, Any], key: str) -> Shape:
@@ -167,6 +166,12 @@ class Shape:
         if len(objects) == 1:
             return objects
         return [variant for variant in objects if _has_same_tags(variant, value)] or objects
+
+
+def _find_similar(key: str, names: Iterable[str]) -> str | None:
+    # Another number makes another field, such as `address2`.
+    numbered_alike = [name for name in names if re.findall(r"\d+", name) == re.findall(r"\d+", key)]
+    return find_misspelled(key, numbered_alike)
 
 
 def _normalize_key(key: str) -> str:

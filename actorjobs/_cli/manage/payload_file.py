@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Set
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Final, NamedTuple
 
-from actorjobs._codec import MAX_SIZE, parse
+from actorjobs._admin.operators.shapes import ANY
+from actorjobs._codec import MAX_SIZE
 from actorjobs._support.decoding import decode_text
 from actorjobs.errors import InvalidOption, PayloadInvalid
 
@@ -51,8 +52,11 @@ class PayloadFile:
         self.rejected_count = 0
         self.rejected: list[Rejection] = []
 
-    def load(self, source: IO[bytes], validate: Callable[[str], object], *, lists: bool, skip_invalid: bool) -> None:
+    def load(
+        self, source: IO[bytes], validate: Callable[[str], object], *, types: Set[str], skip_invalid: bool
+    ) -> None:
         """Copy the valid lines, and record the others. See `open_payload_file`."""
+        lists = not types.isdisjoint({"array", ANY})
         first = None
         for number, raw in enumerate(iter(lambda: source.readline(_READ_LIMIT), b""), start=1):
             if _is_truncated(raw):
@@ -68,7 +72,7 @@ class PayloadFile:
                     )
                 first = first or text
                 self._add(Line(number, text), validate)
-        if first is not None and not self.valid_count and not _resembles_payload(first):
+        if first is not None and not self.valid_count and not _resembles_payload(first, types):
             raise PayloadInvalid(
                 f"Expected {self._name} to be JSON Lines, with a whole JSON payload on each line. Convert a CSV file "
                 "or a spreadsheet first. To put indented JSON on one line, run: jq -c . indented.json > lines.jsonl"
@@ -108,14 +112,14 @@ class PayloadFile:
 
 @contextmanager
 def open_payload_file(
-    path: Path, validate: Callable[[str], object], *, lists: bool, skip_invalid: bool
+    path: Path, validate: Callable[[str], object], *, types: Set[str], skip_invalid: bool
 ) -> Generator[PayloadFile]:
     """Validate every line of a file.
 
     Args:
         path: The file, or `-` for standard input.
         validate: A function that raises `PayloadInvalid` for the text of an invalid line.
-        lists: Whether a payload can be a list.
+        types: The JSON types that a payload can have.
         skip_invalid: Whether to continue after a line that is too long.
 
     Raises:
@@ -133,7 +137,7 @@ def open_payload_file(
             # Closing the copy repeats a failed write, so it must close inside the `try` block on an error.
             with ExitStack() as loading:
                 file = PayloadFile(name, loading.enter_context(TemporaryFile()))
-                file.load(source, validate, lists=lists, skip_invalid=skip_invalid)
+                file.load(source, validate, types=types, skip_invalid=skip_invalid)
                 stack.push(loading.pop_all())
         except OSError as error:
             raise InvalidOption(
@@ -142,13 +146,11 @@ def open_payload_file(
         yield file
 
 
-def _resembles_payload(text: str) -> bool:
-    """Return `True` for a line of JSON, or for a mistyped object or array, whose own error says more."""
-    try:
-        parse(text)
-    except PayloadInvalid:
-        return text.startswith(("{", "[")) and not text.endswith(("{", "[", ","))
-    return True
+def _resembles_payload(text: str, types: Set[str]) -> bool:
+    """Return `True` if an invalid line was probably meant as a whole payload, so that its own error says more."""
+    if text.startswith(("{", "[")):
+        return not text.endswith(("{", "[", ","))
+    return not types <= {"object", "array"}
 
 
 def _is_truncated(raw: bytes) -> bool:

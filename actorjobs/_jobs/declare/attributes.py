@@ -11,7 +11,7 @@ from actorjobs._jobs.dispatch.hints import FOREIGN_METHODS
 from actorjobs._jobs.options.foreign import FOREIGN_HOOKS, FOREIGN_OPTIONS, RETRY_HINT
 from actorjobs._jobs.options.spec import JOB_CHECKS
 from actorjobs._support.annotations import get_annotations
-from actorjobs._support.text import closest_match
+from actorjobs._support.text import find_misspelled
 from actorjobs.errors import InvalidOption, describe
 
 _OPTIONS: Final = ("name", "chunk", "backoff", *JOB_CHECKS)
@@ -20,8 +20,6 @@ _ORDINARY_ATTRIBUTES: Final = frozenset(
     {"delays", "encryptor", "failed", "message", "migrations", "names", "tile", "tracer"}
 )
 """Names that resemble an option or a hook, but are more likely to be the application's."""
-_MIN_SIMILARITY: Final = 0.85
-"""The `difflib` similarity at which a name counts as misspelled, which allows about one typo."""
 
 
 def check_attributes(cls: type[Any], base: type) -> None:
@@ -79,9 +77,5 @@ def _check_unknown_attribute(name: str) -> None:
 
 def _suggest(name: str, known_names: Iterable[str]) -> str | None:
     """Return a question that names the correct spelling, or `None` if `name` is unrelated."""
-    # A different first letter makes another word, such as "headline" or "entries".
-    candidates = [known for known in known_names if known[0] == name[0]]
-    # In a short name, two swapped letters lower the similarity too much.
-    transposed = next((known for known in candidates if sorted(known) == sorted(name)), None)
-    match = transposed or closest_match(name, candidates, _MIN_SIMILARITY)
+    match = find_misspelled(name, known_names)
     return None if match is None else f"Did you mean {match!r}?"

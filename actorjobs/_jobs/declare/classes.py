@@ -580,8 +580,9 @@ def _define_class(cls: type[Job[Any, Any, Any]], local_names: Mapping[str, Any])
 def _collect_options(cls: type[Job[Any, Any, Any]]) -> dict[str, Any]:
     """Collect the options of a class and its bases."""
     options = {name: getattr(cls, name) for name in JOB_CHECKS if hasattr(cls, name)}
-    if callable(options.get("delay")) or any(field.name == "delay" for field in _get_fields(cls)):
-        options.pop("delay", None)  # A method or a constructor argument may have this common name.
+    delay = options.get("delay")
+    if callable(delay) or hasattr(delay, "__get__") or any(field.name == "delay" for field in _get_fields(cls)):
+        options.pop("delay", None)  # A method, a property, or a constructor argument may have this common name.
     for name in TIME_LIMITS:
         if not any(name in vars(owner) for owner in cls.__mro__ if owner is not Job):
             del options[name]  # Only an explicit `None` turns off the runtime's default.

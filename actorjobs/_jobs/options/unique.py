@@ -68,7 +68,7 @@ class Unique:
     max_wait: float | None
     _has_default_while: bool = field(repr=False, compare=False)
 
-    @with_usage(DEBOUNCE_HINT)
+    @with_usage(DEBOUNCE_HINT, keyword="delay")
     def __init__(
         self,
         by: str | Iterable[str] | None = None,

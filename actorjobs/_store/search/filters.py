@@ -16,7 +16,7 @@ from actorjobs._jobs.dispatch.stored_fields import unstorable
 from actorjobs._model.durable import GENERATED_KEY
 from actorjobs._model.run import RunFilter, RunState, as_names, expand_jobs, is_short_id
 from actorjobs._store.context import StoreContext
-from actorjobs._store.schema.bulk import fetch_ids
+from actorjobs._store.schema.bulk import as_locking, fetch_ids
 from actorjobs._store.schema.columns import has_short_id, id_ends_with, unindexed
 from actorjobs._store.schema.tables import attempts, runs, steps
 from actorjobs._store.search.terms import ErrorLine, Term, escape_json, field_texts, parse_search_terms, spellings
@@ -54,13 +54,13 @@ def build_condition(context: StoreContext, where: RunFilter) -> ColumnElement[bo
 
 
 def filter_selected(
-    context: StoreContext, connection: Connection, selection: Selection, run_ids: Iterable[str]
+    context: StoreContext, connection: Connection, selection: Selection, run_ids: Iterable[str], *, lock: bool = False
 ) -> set[str]:
     """Return the IDs among these that a bulk operation selects."""
     if not isinstance(selection, RunFilter):
         return {run_id for run_id in run_ids if run_id in selection}
     query = select(runs.c.id).where(unindexed(build_condition(context, selection)))
-    return set(fetch_ids(connection, query, runs.c.id, run_ids))
+    return set(fetch_ids(connection, as_locking(query, False) if lock else query, runs.c.id, run_ids))
 
 
 def _match_columns(context: StoreContext, where: RunFilter) -> Iterator[ColumnElement[bool]]:

@@ -105,14 +105,14 @@ def test_payload_can_be_a_list(cli: Cli) -> None:
 
 @pytest.mark.slow
 def test_only_the_first_errors_are_listed(cli: Cli) -> None:
-    save(*["a,b"] * 30)
+    save(*["{}"] * 30)
     report = cli.json(*GREET, status=2)
     assert ([entry["line"] for entry in report["rejected"]], report["rejected_count"]) == (list(range(1, 21)), 30)
 
 
 @pytest.mark.slow
 def test_file_without_a_valid_line_fails_despite_skip_invalid(cli: Cli) -> None:
-    save("name,age", "Ada,36")
+    save("{}", "Ada,36")
     assert cli.json(*GREET, "--skip-invalid", status=2)["rejected_count"] == 2
 
 

@@ -26,6 +26,7 @@ class Order(BaseModel):
     quantity: int = 1
     note: str = Field("", alias="comment")
     lines: list[Line] = []
+    address2: str = ""
 
 class Open(Order):
     model_config = ConfigDict(extra="allow", populate_by_name=True)
@@ -59,6 +60,7 @@ def app(cli: Cli, empty_store: None) -> None:
     [
         ({"Quantity": 12}, "quantity"),
         ({"quantiy": 12}, "quantity"),
+        ({"lnies": []}, "lines"),
         ({"note": "fragile"}, "comment"),
         ({"lines": [{"unit_price": 1}, {"Unit Price": 2}]}, "unit_price"),
     ],
@@ -75,7 +77,7 @@ def test_key_for_an_omitted_field_is_refused(cli: Cli, payload, field) -> None:
 @pytest.mark.parametrize(
     ("job", "payload", "quantity"),
     [
-        ("order", {"warehouse": 12}, 1),
+        ("order", {"warehouse": 12, "address1": "High Street"}, 1),
         ("order", {"quantity": 2, "Quantity": 12}, 2),
         ("open", {"Quantity": 12, "note": "fragile"}, 1),
         ("lowered", {"Quantity": 12}, 12),
@@ -94,9 +96,7 @@ def test_edited_replay_has_the_same_rule(cli: Cli) -> None:
     assert cli.json("runs", "replay", run_id, "--payload", '{"note": "fragile"}')["payload"]["note"] == "fragile"
 
 
-@pytest.mark.parametrize(
-    "text", ["quantity,comment\n12,\n3,x\n", '"quantity";"comment"\n12;""', '{\n  "quantity": 1\n}']
-)
+@pytest.mark.parametrize("text", ["quantity,comment\n12,\n3,x\n", '"comment"\n"a"', '{\n  "quantity": 1\n}'])
 def test_file_that_is_not_json_lines_gets_one_message(cli: Cli, text) -> None:
     Path("rows.csv").write_text(text, encoding="utf-8")
     status, output, errors = cli("dispatch", "order", "--file", "rows.csv")

@@ -71,3 +71,12 @@ async def test_worker_can_have_a_patched_handler_or_a_stand_in(make_runtime, mon
     for performed, result in ((job, 6), (stand_in, 7)):
         async with make_runtime(performed):
             assert await (await job.dispatch(Order(count=1))).result(TIMEOUT_SECONDS) == result
+
+
+async def test_function_that_a_notebook_has_renamed_is_refused(make_runtime) -> None:
+    names = {"aj": aj, "Order": Order, "__name__": "__main__"}
+    exec(FUNCTION.format(factor=2), names)
+    async with make_runtime(names["price"]):
+        exec(FUNCTION.format(factor=3).replace("def price", "def quote"), names)
+        with pytest.raises(aj.errors.DuplicateJob):
+            await names["quote"].dispatch(Order(count=1))

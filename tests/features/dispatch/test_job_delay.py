@@ -57,6 +57,7 @@ async def test_job_declares_its_debounce(harness, meter) -> None:
 
 
 async def test_dispatch_overrides_the_delay(harness) -> None:
+    await harness.runtime.queues.pause("default")
     first = await flaky.dispatch()
     assert await measure_delay(first) == 600
     assert await measure_delay(await flaky.options(delay=5).dispatch()) == 5
@@ -72,14 +73,15 @@ async def test_retries_and_replays_are_not_delayed(harness) -> None:
     run = await flaky.dispatch()
     await harness.advance(602)
     assert [dispatched_at] * 2 == DISPATCHED_AT
+    await harness.runtime.queues.pause("default")
     assert await measure_delay(await run.replay(again=True)) == 0
 
 
 async def test_only_the_first_link_of_a_chain_is_delayed(harness) -> None:
-    last = await aj.chain(flaky.step(), flaky.step()).dispatch()
+    last = await aj.chain(flaky.step(), flaky.step(), flaky.options(delay=0).step()).dispatch()
     await harness.advance(599)
     assert DISPATCHED_AT == []
-    await harness.advance(4)
+    await harness.advance(5)
     assert (await last.run()).state == "succeeded"
 
 
@@ -87,7 +89,9 @@ async def test_only_the_first_link_of_a_chain_is_delayed(harness) -> None:
 @pytest.mark.parametrize(("job", "delay"), [(flaky, 0), (flaky.envelope(), 0), (flaky.options(delay=600), 600)])
 async def test_ticks_have_only_the_delay_of_their_schedule(harness, job, delay) -> None:
     await harness.runtime.schedules.put(aj.Schedule("hourly", job=job, every=3600))
+    await harness.runtime.queues.pause("default")
     assert await measure_delay(await harness.runtime.schedules.run_now("hourly")) == delay
+    await harness.runtime.queues.resume("default")
     await harness.advance(hours=1, minutes=11)
     ticks = [run for run in await harness.runtime.runs.list() if run.idempotency_key]
     [first, *_] = await harness.runtime.runs.attempts(ticks[-1].id)
@@ -112,7 +116,11 @@ def test_class_can_use_the_name_for_the_option_an_argument_or_a_method() -> None
 
         def delay(self): ...
 
-    assert [job.envelope(Meter(id=1)).delay for job in (Option, Argument, Method)] == [15, None, None]
+    class Property(Base):
+        name = "delay:property"
+        delay = property(lambda self: 15)
+
+    assert [job.envelope(Meter(id=1)).delay for job in (Option, Argument, Method, Property)] == [15, None, None, None]
     assert Argument.build(delay=3).envelope(Meter(id=1)).constructor_args == {"delay": 3}
 
 

@@ -223,6 +223,9 @@ QUERIES: dict[str, Callable[..., Awaitable[int]]] = {
     "Runs.export": lambda api, **scope: length(collect(api.runs.export(**FAILED, **scope))),
     "Runs.tail": count_changes,
     "Runs.cancel_many": lambda api, **scope: matched(api.runs.cancel_many(**FAILED, **scope, dry_run=True)),
+    "Runs.cancel_many_sync": lambda api, **scope: matched(
+        asyncio.to_thread(api.runs.cancel_many_sync, **FAILED, **scope, dry_run=True)
+    ),
     "Runs.delete_many": lambda api, **scope: matched(api.runs.delete_many(**FAILED, **scope, dry_run=True)),
     "Runs.replay_many": lambda api, **scope: matched(api.runs.replay_many(**FAILED, **scope, dry_run=True)),
     "Runs.retry_many": lambda api, **scope: matched(api.runs.retry_many(**FAILED, **scope, dry_run=True)),

@@ -219,17 +219,33 @@ async def test_run_that_a_worker_claims_during_the_transaction_is_interrupted_or
         assert (await runtime.runs.wait(hanging.id, TIMEOUT_SECONDS)).state == "canceled"
 
 
-async def test_timer_that_is_newer_than_the_snapshot_is_not_missed(runtime, sessions, every_url) -> None:
+@pytest.mark.slow_variants
+@pytest.mark.parametrize(
+    ("selection", "state"), [("new", "canceled"), ("old", "scheduled"), ("added", "canceled"), ("id", "canceled")]
+)
+async def test_change_that_is_newer_than_the_snapshot_is_not_missed(
+    runtime, sessions, every_url, selection, state
+) -> None:
+    async def cancel(session) -> None:
+        if selection == "id":
+            await runtime.runs.cancel(added.id, tx=session)
+        else:
+            await runtime.runs.cancel_many(tag=selection, tx=session)
+
     async with runtime.client():
+        moved = await expire.options(delay=60, tags=["old"]).dispatch(1)
         async with sessions.begin() as session:
             await session.execute(text("SELECT count(*) FROM actorjobs_runs"))
-            await renew.dispatch(1)
+            await expire.options(delay=60, tags=["new"]).dispatch(1)
+            added = await renew.options(tags=["added"]).dispatch(1)
+            await runtime.schedules.put(aj.Schedule("monthly", job=renew.envelope(3), cron="@monthly"))
+            await runtime.schedules.delete("monthly", tx=session)
             if every_url.startswith(("mariadb", "mysql")):
                 with pytest.raises(aj.StoreUnavailable, match="Retry the transaction"):
-                    await runtime.runs.cancel_many(job=renew, tx=session)
+                    await cancel(session)
                 return
-            await runtime.runs.cancel_many(job=renew, tx=session)
-        assert await list_states(runtime) == ["canceled"]
+            await cancel(session)
+        assert (await (moved if selection in ("new", "old") else added).run()).state == state
 
 
 async def test_options_that_need_more_transactions_are_refused(runtime, sessions) -> None:

@@ -93,6 +93,16 @@ async def test_arguments_become_the_payload(shop: Shop, sqlite_url: str) -> None
     assert runs[sent["typed"]].job == "orders:charge"
 
 
+async def test_delay_of_the_job_does_not_postpone_an_expiry(shop: Shop, sqlite_url: str) -> None:
+    @aj.job("shop:ping", delay=7200, routing_keys=["Shop.Ping"])
+    async def ping() -> None: ...
+
+    sent = await shop.produce('sent["ping"] = app.send_task("Shop.Ping", expires=3600)')
+    async with bridged(shop, sqlite_url, jobs=[ping]) as runtime:
+        runs = await wait_for_finished(runtime, 1)
+    assert runs[sent["ping"]].state == "succeeded"
+
+
 async def test_expires_is_an_absolute_time(shop: Shop, sqlite_url: str) -> None:
     sent = await shop.produce("""
         sent["later"] = add.apply_async((1,), countdown=3600, expires=3 * 3600)

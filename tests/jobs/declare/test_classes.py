@@ -496,6 +496,7 @@ def test_class_attributes_have_the_types_of_job_options() -> None:
     # Narrower, so that code can read these attributes without checking for None.
     expected = get_type_hints(JobOptions) | {"queue": str, "tags": Sequence[str], "chunk": Chunk | None}
     del expected["upcast"]  # a class method
+    del expected["delay"]  # also available for a constructor argument or a method
     assert attributes == expected
 
 

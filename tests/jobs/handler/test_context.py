@@ -102,6 +102,7 @@ def make_context(backend: Any = None, checkpoint: str | None = None, **fields: A
         "max_attempts": 3,
         "tenant": "acme",
         "traceparent": "00-" + "a" * 32 + "-" + "b" * 16 + "-01",
+        "inserted_at": datetime(2029, 1, 1, tzinfo=UTC),
         "deadline": datetime(2030, 1, 1, tzinfo=UTC),
         "app": "the app",
         "_internals": ContextInternals(backend, "run-1", checkpoint=checkpoint),

@@ -211,6 +211,7 @@ def _dispatch_options(celery_options: Mapping[str, Any], priority: int) -> dict[
         if "run_at" not in options:
             # An expired message still becomes a run, which then expires.
             options["expires_in"] = min(max(window, 0.001), MAX_DURATION)
+            options["delay"] = 0  # The job's own delay would postpone the expiry too.
         elif window <= 0:  # It expires before its ETA, so it must never start.
             options |= {"run_at": now - timedelta(days=1), "expires_in": 1}
         elif window <= MAX_DURATION:
