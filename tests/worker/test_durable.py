@@ -2,98 +2,78 @@
 
 from __future__ import annotations
 
-from typing import Any
-from unittest.mock import AsyncMock, Mock
+import asyncio
+from contextlib import suppress
 
 import pytest
 
-from actorjobs._jobs.durable.backend import Expiry
-from actorjobs._jobs.durable.branches import STAY_SECONDS
-from actorjobs._model.durable import Entry, Snapshot, Wait, WaitResult
-from actorjobs._model.run import CancelReason
-from actorjobs._support.clock import VirtualClock
-from actorjobs._worker.durable import StoredJournal
-
-DONE = Entry("a", "step", "done")
-RUNNING = Entry("a", "step", checkpoint='{"n":1}')
+import actorjobs as aj
+from actorjobs.testing.harness import JobHarness
+from tests.worker.test_poison import count_losses
 
 
-def build_backend(clock: VirtualClock, *entries: Entry, lost_attempts: int = 0) -> tuple[Any, Mock]:
-    attempt = Mock(advanced=set(), **{"claim.lost_attempts": lost_attempts, "ctx.cancel_reason": None})
-    attempt.slot.needs_restart = attempt.call.is_done = attempt.call.debugger.has_paused = False
-    attempt.call.start_timer = clock.call_later
-    writer = AsyncMock(resolver=Mock(), **{"loads.put.return_value": Snapshot(list(entries), {})})
-    writer.reloads.put.side_effect = lambda item: item[1]
-    writer.waits.put.side_effect = lambda item: WaitResult(item[1].entry)
-    backend = StoredJournal(attempt, Mock(clock=clock, guard=Mock(is_enabled=False)), writer)
-    backend.journal = Mock(**{"options.timeout": 10, "gate.is_interrupted": False})
-    return backend, Mock(attempt=attempt, writer=writer)
+@pytest.fixture(autouse=True)
+def handlers_wait_for_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("actorjobs._worker.idle.IO_SECONDS", 0.05)
 
 
-async def test_timeout_of_the_job_starts_over_after_each_step(clock: VirtualClock) -> None:
-    backend, worker = build_backend(clock)
-    await clock.advance(100)
-    backend.start()
-    await backend.save(RUNNING)
-    unwatch = backend.watch(51, Mock())
-    await clock.advance(50)
-    unwatch()
-    await clock.advance(10 + 2 * STAY_SECONDS - 0.1)
-    assert not worker.attempt.call.time_out.called
-    assert not backend.journal.gate.end.called
-    await clock.advance(0.2)
-    worker.attempt.call.time_out.assert_called_once_with(10)
+@pytest.mark.parametrize(("pause", "outcome"), [(9, "succeeded"), (13, "timed_out")])
+async def test_timeout_of_the_job_starts_over_after_each_step(sqlite_url: str, pause: int, outcome: str) -> None:
+    @aj.job("durable:export", timeout=10, retries=0)
+    async def export(ctx: aj.DurableContext) -> None:
+        await harness.clock.sleep(9)
+        await ctx.options(timeout=60).step("copy", harness.clock.sleep, 50)
+        await harness.clock.sleep(pause)
+
+    async with JobHarness(export, store=sqlite_url) as harness:
+        run = await export.dispatch()
+        await harness.advance(100)
+        [attempt] = await harness.runtime.runs.attempts(run.id)
+        [step] = await harness.runtime.runs.steps(run.id)
+    assert step.state == "done"
+    assert attempt.outcome == outcome
 
 
-async def test_expired_try_keeps_its_checkpoint_and_cannot_record_an_outcome(clock: VirtualClock) -> None:
-    backend, worker = build_backend(clock)
-    expiry = Expiry(Entry("a", "step", failures=1), Mock())
-    backend.watch(5, lambda: expiry)
-    await backend.save(RUNNING)
-    await clock.advance(5)
-    assert await backend.save(DONE) is False
-    worker.writer.saves.put.assert_awaited_with((worker.attempt.claim.fence, RUNNING._replace(failures=1)))
-    backend.journal.gate.end.assert_called_once_with(expiry.result, CancelReason.TIMEOUT)
-    assert worker.attempt.slot.needs_restart
+async def test_try_that_ignores_its_timeout_leaves_only_its_checkpoint(sqlite_url: str) -> None:
+    actors = []
+
+    class Copier(aj.Actor):
+        restart_on_cancel = False
+
+    @aj.job("durable:copy", timeout=5, retries=1, retry_delay=60)
+    async def copy(ctx: aj.DurableContext) -> str:
+        async def copy_pages() -> str:
+            actors.append(ctx.actor(Copier))
+            if ctx.state:
+                return f"resumed at page {ctx.state['page']}"
+            await ctx.checkpoint(page=7)
+            for _ in range(2):  # The step is canceled, and then the whole attempt.
+                with suppress(asyncio.CancelledError):
+                    await asyncio.Event().wait()
+            return "too late"
+
+        return await ctx.step("copy", copy_pages)
+
+    async with JobHarness(copy, store=sqlite_url, queues={"default": aj.Queue(1, actor=Copier)}) as harness:
+        run = await copy.dispatch()
+        await harness.advance(minutes=5)
+        assert await run.result(0) == "resumed at page 7"
+        [step] = await harness.runtime.runs.steps(run.id)
+    assert step.failures == 1
+    assert actors[0] is not actors[1]
 
 
-@pytest.mark.parametrize(
-    ("before", "entry", "source", "is_new"),
-    [
-        ([], DONE, "completed", True),
-        ([RUNNING], DONE, "completed", True),
-        ([DONE], DONE, "completed", False),
-        ([], RUNNING, "step a", True),
-        ([RUNNING], RUNNING, "step a", False),
-    ],
-)
-async def test_progress_after_a_loss_is_measured_against_the_loaded_journal(
-    clock: VirtualClock, monkeypatch: pytest.MonkeyPatch, before: list[Entry], entry: Entry, source: str, is_new: bool
-) -> None:
-    monkeypatch.setattr("actorjobs._worker.durable.record_progress", record := AsyncMock())
-    for lost_attempts in (0, 1):
-        backend, _ = build_backend(clock, *before, lost_attempts=lost_attempts)
-        await backend.load()
-        await backend.save(entry)
-        await backend.reload(entry)
-        await backend.wait(Wait(entry, (), (), is_new=True, is_due=False, is_cancelable=True))
-    assert [(call.args[2], call.kwargs["is_new"]) for call in record.await_args_list] == [(source, is_new)] * 3
+@pytest.mark.parametrize(("advances", "losses"), [(True, [1, 1]), (False, [1, 2])])
+async def test_only_a_newly_received_message_is_progress(sqlite_url: str, advances: bool, losses: list[int]) -> None:
+    @aj.job("durable:listen")
+    async def listen(ctx: aj.DurableContext) -> None:
+        for number in range(ctx.attempt if advances else 1):
+            await ctx.wait_for(f"part {number}", str)
+        await asyncio.Event().wait()
 
-
-async def test_nothing_times_out_in_a_debugger_or_after_the_gate_has_closed(clock: VirtualClock) -> None:
-    backend, worker = build_backend(clock)
-    worker.attempt.call.debugger.has_paused = backend.journal.gate.is_interrupted = True
-    backend.start()
-    await clock.advance(100)
-    backend.watch(1, expire := Mock())
-    await clock.advance(1)
-    assert not worker.attempt.cancel.called
-    assert not worker.attempt.call.time_out.called
-    assert not expire.called
-
-
-async def test_only_a_pending_wait_checks_its_runs_again(clock: VirtualClock) -> None:
-    backend, worker = build_backend(clock)
-    for entry, runs in ((DONE, ("finished",)), (RUNNING, ()), (RUNNING, ("running",))):
-        await backend.wait(Wait(entry, (), runs, is_new=True, is_due=False, is_cancelable=True))
-    worker.writer.resolver.schedule_check.assert_called_once_with(("running",))
+    async with JobHarness(listen, store=sqlite_url, grace=0) as harness:
+        run = await listen.dispatch()
+        for number in range(2):
+            await harness.runtime.runs.send(run.id, f"part {number}", "text")
+        await harness.drain()
+        assert await count_losses(harness.runtime, harness.clock, run.id, 2) == losses
