@@ -19,6 +19,8 @@ CHECKSUMS = {
     "v0_2_0/store.sql": "c8e080b6c8378799ac43dab02e84f7378dc9a9933a3090e5a298e7b4a8d12aff",
     "v0_3_0/messages.json": "3507c754a1384f23a2d31a4c142ba926f5e2df8b923277ce58bd3988e7103491",
     "v0_3_0/store.sql": "93bc3e8b1dd14e99d5b1593c54ac8e5e6653458d0610759982e1062fab87e91b",
+    "v0_4_0/messages.json": "ca647eb1e1c5739a599e6d14dd36894feb6fea5172f5dd5a9defd97a59482e5b",
+    "v0_4_0/store.sql": "8be8ffc8416520e8c213d93e10803402a0ca766602d1b2a970ccfda1d2963d06",
 }
 
 

@@ -99,6 +99,11 @@ async def dispatch_features_of_0_3(runtime: aj.Runtime, clock: aj.VirtualClock) 
     await runtime.runs.delete(overtaking.id)
 
 
+async def dispatch_features_of_0_4() -> None:
+    await case("cleared, succeeded", jobs.update).dispatch(jobs.Change(phone=None))
+    await case("cleared, scheduled", jobs.update, delay=DELAY_SECONDS).dispatch(jobs.Change(phone=None))
+
+
 def dump(path: Path) -> str:
     with closing(sqlite3.connect(path)) as live, closing(sqlite3.connect(":memory:")) as copy:
         live.backup(copy)
@@ -120,6 +125,7 @@ async def create(path: Path) -> str:
         await dispatch_features(runtime)
         await dispatch_features_of_0_2()
         await dispatch_features_of_0_3(runtime, clock)
+        await dispatch_features_of_0_4()
         await clock.advance(minutes=2)
         text = dump(path)
         await clock.advance(DELAY_SECONDS)  # Let the running handler end, so that the runtime can close.

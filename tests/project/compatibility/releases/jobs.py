@@ -4,7 +4,7 @@ from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
-from pydantic import BaseModel
+from pydantic import BaseModel, model_serializer
 
 import actorjobs as aj
 
@@ -184,6 +184,20 @@ async def move(parcel: int, stop: int) -> None:
         raise aj.Fail("The next stop overtakes this dead letter.")
 
 
+class Change(BaseModel):
+    email: str | None = None
+    phone: str | None = None
+
+    @model_serializer(mode="wrap")
+    def omit_nulls(self, serialize):
+        return {name: value for name, value in serialize(self).items() if value is not None}
+
+
+@aj.job("update")
+async def update(change: Change) -> Change:
+    return change
+
+
 class Export(aj.Job[Row, None]):
     name = "export"
     version = 2
@@ -212,6 +226,7 @@ def make_runtime(store: str, clock: aj.types.Clock, namespace: str = "default") 
         price,
         sync,
         move,
+        update,
     ]
     return aj.Runtime(store=store, namespace=namespace, clock=clock, jobs=jobs, context=lambda: nullcontext(clock))
 
