@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import tempfile
@@ -25,7 +26,7 @@ def is_running(pid: int) -> bool:
 
 
 @pytest.mark.slow
-async def test_server_that_is_still_starting_is_stopped_before_the_next() -> None:
+def test_server_that_is_still_starting_is_stopped_before_the_next() -> None:
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         directory.chmod(0o777)  # For root, the server runs as another user.
@@ -40,7 +41,7 @@ async def test_server_that_is_still_starting_is_stopped_before_the_next() -> Non
         try:
             for count in (1, 2):
                 with subprocess.Popen([ROOT / "scripts/services", "up", "valkey"], env=env) as script:
-                    await until(lambda count=count: len(list_started()) == count)
+                    asyncio.run(until(lambda count=count: len(list_started()) == count))
                     script.kill()
             assert list(map(is_running, list_started())) == [False, True]
         finally:
