@@ -184,6 +184,17 @@ async def convert_async(ctx: aj.DurableContext, log: str) -> int | None:
 
 
 @isolated
+def copy(ctx: aj.DurableContext, log: str) -> int:
+    def copy_pages() -> int:
+        if not ctx.state:
+            ctx.checkpoint_sync(page=7)
+            freeze(log)
+        return ctx.state["page"]
+
+    return ctx.options(timeout=60).step_sync("copy", copy_pages)
+
+
+@isolated
 def crash(ctx: aj.DurableContext, log: str) -> None:
     def use() -> None:
         write(log, "use")

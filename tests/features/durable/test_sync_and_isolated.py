@@ -233,6 +233,24 @@ async def test_step_timeout_kills_the_child_process(sqlite_url: str, job: Any, l
     assert len(set(read(log))) == 2
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("threads_never_finish")
+async def test_step_that_a_timeout_has_killed_keeps_its_checkpoint(sqlite_url: str, log: str) -> None:
+    async with JobHarness(jobs.copy, store=sqlite_url) as harness:
+        handle = await jobs.copy.dispatch(log)
+        await until(lambda: read(log))
+
+        async def has_succeeded() -> bool:
+            run = await handle.run()
+            if run.state != "running" or run.attempt == 1:
+                await harness.advance(20)
+            return run.state == "succeeded"
+
+        await becomes(has_succeeded)
+        assert await handle.result() == 7
+    assert len(read(log)) == 1
+
+
 @pytest.mark.long
 async def test_crash_of_the_child_process_repeats_only_the_running_step(sqlite_url: str, log: str) -> None:
     async with aj.Runtime(store=sqlite_url, jobs=[jobs.crash]):

@@ -23,7 +23,7 @@ from tests.support.waiting import TIMEOUT_SECONDS, until
 
 
 async def guard_start(ctx: aj.JobContext[Any]) -> None:
-    """Apply the guard from "Prevent a second start" in `docs/jobs/retries.md`."""
+    """Apply the guard from `docs/recipes/start-once.md`."""
     if ctx.state.get("started") == ctx.run_id:
         raise aj.Fail("Interrupted")
     await ctx.checkpoint(started=ctx.run_id)
