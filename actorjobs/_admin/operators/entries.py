@@ -22,6 +22,15 @@ Path: TypeAlias = tuple[str | int, ...]
 _PROBE = "actorjobs-probe"
 
 
+class _SuspectKey(NamedTuple):
+    """A key that resembles an omitted field, in the object `members` at `path`."""
+
+    key: str
+    field: str
+    members: dict[str, Any]
+    path: Path
+
+
 class Problem(NamedTuple):
     """The reason why one part of a value is invalid."""
 
@@ -65,7 +74,8 @@ def read_typed_payload(definition: Definition, value: Any, *, by_name: bool = Fa
     shape = Shape.from_schema(build_schema(definition.payload.codec))
     payload = keep_digits(value, shape)
     # Only validation knows which keys it reads, given aliases and validators. A key is unread if any value will do.
-    for (key, field), (members, path) in dict(_find_misspelled_keys(payload, shape, ())).items():
+    suspects = {(suspect.key, suspect.field): suspect for suspect in _find_misspelled_keys(payload, shape, ())}
+    for key, field, members, path in suspects.values():
         original, members[key] = members[key], {_PROBE: _PROBE}
         try:
             is_discarded = _PROBE not in definition.payload.encode(payload, by_name=by_name).text
@@ -77,15 +87,14 @@ def read_typed_payload(definition: Definition, value: Any, *, by_name: bool = Fa
     return payload
 
 
-def _find_misspelled_keys(value: Any, shape: Shape, path: Path) -> Iterator[tuple[tuple[str, str], tuple[Any, Path]]]:
-    """Yield each key that resembles an omitted field, with that field, and then its object and the object's path."""
+def _find_misspelled_keys(value: Any, shape: Shape, path: Path) -> Iterator[_SuspectKey]:
     if isinstance(value, list):
         for index, (item, item_shape) in enumerate(shape.pair_items(cast("Sequence[Any]", value))):
             yield from _find_misspelled_keys(item, item_shape, (*path, index))
     elif isinstance(value, dict):
         members = cast("dict[str, Any]", value)
         for key, field in shape.match_omitted_fields(members).items():
-            yield (key, field), (members, path)
+            yield _SuspectKey(key, field, members, path)
         for key, item in members.items():
             if isinstance(item, dict | list):
                 yield from _find_misspelled_keys(item, shape.get_member(members, key), (*path, key))

@@ -439,7 +439,8 @@ class Job(Generic[P, R, C]):
         return Dispatchable[P, R](get_class_definition(cls)).key(key)
 
 
-_RESERVED: Final = frozenset(name for name in dir(Job) if not name.startswith("__")) | {"name", *JOB_CHECKS} - {"delay"}
+_RESERVED_OPTIONS: Final = {"name", *JOB_CHECKS} - {"delay"}  # `delay` is also a common name for a field.
+_RESERVED: Final = frozenset(name for name in dir(Job) if not name.startswith("__")) | _RESERVED_OPTIONS
 
 
 add_dispatch_hints(Job)  # After `_RESERVED`, so that subclasses can use these names.
