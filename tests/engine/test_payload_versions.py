@@ -122,7 +122,7 @@ async def test_unique_options_apply_to_dispatches(make_runtime: MakeRuntime) -> 
     ("options", "message"),
     [
         ({"by": ()}, "1 to 20 fields"),
-        ({"by": "email"}, "list of field names"),
+        ({"by": 5}, "a field's name or a list of names"),
         ({"by": (5,)}, "1 to 20 fields"),
         ({"while_": "running"}, "'active' or 'queued'"),
         ({"on_conflict": "ignore"}, "'return', 'raise' or 'replace'"),

@@ -327,7 +327,7 @@ BAD_DURATIONS: list[Any] = [
     "5",
     b"5",
     None,
-    [],
+    {},
     timedelta.max,
     timedelta.min,
     timedelta(seconds=-1),
