@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 
+from actorjobs._model.lease import LeaseTiming
 from actorjobs._store.records import WorkerMetadata
-from actorjobs._store.reports import WorkerInfo, active_metadata, is_responsive
+from actorjobs._store.reports import WorkerInfo, active_metadata
 from actorjobs._support.text import plural
 
 
@@ -47,10 +48,15 @@ class Slots:
         return self.total - self.unavailable
 
 
+def measure_silence(worker: WorkerInfo, now: datetime) -> float:
+    """Return the seconds since the worker's last heartbeat."""
+    return (now - (worker.last_heartbeat_at or now)).total_seconds()
+
+
 def get_worker_state(worker: WorkerInfo, now: datetime) -> WorkerState:
     if worker.is_dead:
         return WorkerState.DEAD
-    if not is_responsive(worker, now):
+    if measure_silence(worker, now) > LeaseTiming().claim_within:
         return WorkerState.UNRESPONSIVE
     if worker.is_draining:
         return WorkerState.SHUTTING_DOWN

@@ -7,6 +7,7 @@ from typing import Final
 
 from starlette.responses import Response
 
+from actorjobs._admin.diagnostics.worker_states import filter_active
 from actorjobs._model.timing import ScheduleState
 from actorjobs.errors import InvalidOption, PolicyDenied, UnknownSchedule
 from actorjobs.web._auth.permissions import require
@@ -21,11 +22,14 @@ async def list_schedules(ctx: RequestContext) -> Response:
     offset = parse_int(ctx.query("offset", "0"))
     end = offset + PAGE_SIZE
     schedules = await ctx.data.schedules()
+    # The store still counts a killed worker, until another worker declares it dead.
+    workers = filter_active(await ctx.data.workers(), await ctx.data.now())
     return await ctx.render.page(
         "schedules.html",
         schedules=schedules[offset:end],
         total=len(schedules),
         paused=sum(schedule.state is ScheduleState.PAUSED for schedule in schedules),
+        served={name for worker in workers if worker.metadata for name in worker.metadata.schedules},
         offset=offset,
         next_offset=end if end < len(schedules) else None,
     )
