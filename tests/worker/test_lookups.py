@@ -29,6 +29,7 @@ CASES: dict[str, dict[str, Any]] = {
     "simple": {
         "queue": "default",
         "priority": 1,
+        "delay": 1,
         "retry": None,
         "retries": 99,
         "retry_delay": BACKOFF,

@@ -440,7 +440,10 @@ async def test_absurd_pause_ends_after_a_month(sqlite_url: str) -> None:
         assert timedelta(days=30) < usage.paused_until - harness.clock.now() <= timedelta(days=31)
 
 
-async def test_command_shows_the_end_of_a_pause(sqlite_url: str, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_command_shows_the_end_of_a_pause(
+    sqlite_url: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "200")  # A pause that ends tomorrow has a date, which 80 columns cannot fit.
     async with JobHarness(in_coroutine, store=sqlite_url) as harness:
         with aj.tenant("acme"):
             await in_coroutine.dispatch("vendor")

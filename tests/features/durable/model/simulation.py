@@ -385,6 +385,7 @@ class _Attempt:
             max_attempts=RETRY.attempts,
             tenant=None,
             traceparent=None,
+            inserted_at=START,
             deadline=None,
             app=None,
             _internals=ContextInternals(LocalBackend(), "run"),
