@@ -53,7 +53,8 @@ def test_burst_worker_runs_dependents_and_batches_can_be_managed(shell: Shell, c
     ]
     assert sum(finding["message"].endswith(", blocking 1 other run") for finding in cli.json("doctor")["findings"]) == 1
     status, output, _ = cli("runs", "explain", last)
-    assert (status, "which was dead-lettered. Recover it as `actorjobs runs explain" in output) == (0, True)
+    assert status == 0
+    assert "which was dead-lettered.\n  Recover it as `actorjobs runs explain" in output, output
     [canceled] = cli.json("batches", "cancel", batch, "--reason", "enough")
     assert canceled["state"] == "failed"
     assert cli.json("batches", "retry", batch)[0]["state"] == "running"
