@@ -66,7 +66,7 @@ def read_payload(definition: Definition, value: Any) -> Any:
 
 
 def read_typed_payload(definition: Definition, value: Any, *, by_name: bool = False) -> Any:
-    """Call `read_payload` for JSON that a person has written. For `by_name`, see `TypeCodec.adopt`.
+    """Read JSON that a person has written, as `read_payload` does. For `by_name`, see `TypeCodec.adopt`.
 
     Raises:
         EntryInvalid: The job would discard a key that is probably meant for an omitted field.
