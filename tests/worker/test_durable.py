@@ -36,6 +36,7 @@ async def test_timeout_of_the_job_starts_over_after_each_step(sqlite_url: str, p
 
 async def test_try_that_ignores_its_timeout_leaves_only_its_checkpoint(sqlite_url: str) -> None:
     actors = []
+    reasons = []
 
     class Copier(aj.Actor):
         restart_on_cancel = False
@@ -50,6 +51,7 @@ async def test_try_that_ignores_its_timeout_leaves_only_its_checkpoint(sqlite_ur
             for _ in range(2):  # The step is canceled, and then the whole attempt.
                 with suppress(asyncio.CancelledError):
                     await asyncio.Event().wait()
+            reasons.append(ctx.cancel_reason)
             return "too late"
 
         return await ctx.step("copy", copy_pages)
@@ -61,6 +63,7 @@ async def test_try_that_ignores_its_timeout_leaves_only_its_checkpoint(sqlite_ur
         [step] = await harness.runtime.runs.steps(run.id)
     assert step.failures == 1
     assert actors[0] is not actors[1]
+    assert reasons == ["timeout"]
 
 
 @pytest.mark.parametrize(("advances", "losses"), [(True, [1, 1]), (False, [1, 2])])
@@ -77,3 +80,23 @@ async def test_only_a_newly_received_message_is_progress(sqlite_url: str, advanc
             await harness.runtime.runs.send(run.id, f"part {number}", "text")
         await harness.drain()
         assert await count_losses(harness.runtime, harness.clock, run.id, 2) == losses
+
+
+async def test_step_that_commits_its_own_record_is_progress(sqlite_url: str) -> None:
+    losses = []
+
+    @aj.job("durable:book")
+    async def book(ctx: aj.DurableContext) -> None:
+        async def commit() -> None:
+            async with harness.runtime.store.engine.begin() as tx:
+                await ctx.record_step_in(tx, None)
+
+        await ctx.step(f"book {ctx.attempt}", commit)
+        losses.append((await harness.runtime.runs.get(ctx.run_id)).lost_attempts)
+        await asyncio.Event().wait()
+
+    async with JobHarness(book, store=sqlite_url, grace=0) as harness:
+        run = await book.dispatch()
+        await harness.drain()
+        await count_losses(harness.runtime, harness.clock, run.id, 2)
+    assert losses[:2] == [0, 0]

@@ -122,3 +122,14 @@ def test_options_are_allowed_if_older_data_cannot_win() -> None:
         aj.job("latest:other", unique=rule, expires_in=5)(handle)
     assert aj.job("latest:other", unique=REPLACE, expires_in=5)(handle_id).options(expires_in=9).envelope(7).unique
     assert push.options(unique=False, expires_in=5).envelope(7, 1).expires_in == 5
+
+
+async def test_dispatch_without_the_delay_performs_the_latest_payload_now(every_url: str) -> None:
+    debounced = aj.job("latest:debounced", delay=10, unique=REPLACE)(handle)
+    async with JobHarness(debounced, store=every_url) as harness:
+        await debounced.dispatch(7, 1)
+        await debounced.options(delay=0).dispatch(7, 2)
+        await harness.drain()
+        assert pushed == [2]
+        await harness.advance(60)
+    assert pushed == [2]
