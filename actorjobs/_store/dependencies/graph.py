@@ -263,7 +263,7 @@ def has_pending_callback(table: FromClause = runs) -> ColumnElement[bool]:
     query = select(child.c.id).where(child.c.parent == table.c.id, child.c.finished_at.is_(None), is_callback)
     # An operator may have retried or dismissed the dead letter, but a first success never was one.
     may_have_failed = (table.c.state != RunState.SUCCEEDED.value) | (table.c.attempt > 1)
-    return may_have_failed & is_found(query)
+    return may_have_failed & is_found(force_index(query, child, "actorjobs_runs_parent"))
 
 
 def is_needed() -> ColumnElement[bool]:
