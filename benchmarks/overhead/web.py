@@ -35,7 +35,7 @@ from benchmarks.overhead.web_server import FRAMEWORKS
 from benchmarks.systems import POSTGRESQL, RABBITMQ
 from tests.support.ports import free_port
 
-STARTUP_TIMEOUT = 30.0
+STARTUP_TIMEOUT = 100.0
 WARM_UP_SECONDS = 1.0
 QUIET_MILLISECONDS = 2.0
 HEADERS = {"x-tenant": "acme", "traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}
