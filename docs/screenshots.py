@@ -42,6 +42,9 @@ def main() -> None:
 def capture(page: Page, name: str, url: str) -> None:
     page.goto(url)
     page.wait_for_timeout(300)
+    while page.locator("#as-of").count():  # On a busy machine, the page says that its data is delayed.
+        page.reload()
+        page.wait_for_timeout(300)
     page.screenshot(path=DIRECTORY / f"{name}.png")
 
 
