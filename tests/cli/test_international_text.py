@@ -8,7 +8,7 @@ from actorjobs._cli.output import cell
 from tests.cli.conftest import Cli
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["山田\u3000太郎", "علی\u200cپور"])
 def test_name_is_printed_and_found_unchanged(cli: Cli, name: str) -> None:
     run = cli.json("dispatch", "mail:welcome", f'{{"email": "{name}"}}', "--tenant", name)

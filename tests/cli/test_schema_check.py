@@ -27,7 +27,7 @@ def read_version(url: str) -> str | None:
         return current_version(connection)
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [None, *REVISIONS])
 def test_diagnostic_commands_do_not_migrate(
     cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str | None

@@ -129,6 +129,7 @@ def test_worker_with_a_broker_and_no_store_exits(shell: Shell, processes: int) -
     assert database_files(shell) == []
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("command", ["topology show", "db upgrade --store sqlite:///actorjobs.db"])
 def test_broker_without_a_store_variable_is_accepted(cli: Cli, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
     monkeypatch.setenv("ACTORJOBS_BROKER_URL", BROKER)

@@ -49,6 +49,7 @@ def test_autogenerate_compares_only_the_tables_of_the_application(connection: Co
     assert compare(connection, declare("orders")) == {"add_table orders", "remove_table carts"}
 
 
+@pytest.mark.slow
 def test_table_of_the_application_may_have_the_prefix(connection: Connection) -> None:
     metadata = declare("actorjobs_reports")
     assert compare(connection, metadata) == {"add_table actorjobs_reports"}
@@ -75,12 +76,14 @@ def test_filters_of_the_application_still_apply(connection: Connection) -> None:
     assert compare(connection, declare(), include_name=by_name, include_object=by_object) == {"remove_table carts"}
 
 
+@pytest.mark.slow
 def test_tables_in_another_schema_are_hidden(connection: Connection, tmp_path: Path) -> None:
     connection.execute(text("ATTACH :path AS jobs"), {"path": str(migrated_file(tmp_path / "jobs.db"))})
     connection.execute(text("CREATE TABLE jobs.carts (id integer)"))
     assert compare(connection, declare(), include_schemas=True) == {"remove_table carts"}
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("options", [{}, {"autogenerate_plugins": WITHOUT_PLUGIN}])
 def test_include_name_works_with_and_without_the_plugin(connection: Connection, options: dict[str, Any]) -> None:
     assert compare(connection, declare("orders"), include_name=include_name, **options) == {"add_table orders"}

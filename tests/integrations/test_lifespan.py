@@ -162,6 +162,7 @@ async def test_lifespan_replaces_the_event_handlers(make_runtime: MakeRuntime) -
         assert host.events == ["app started"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("hook", ["lifespan", "context"])
 async def test_startup_code_sees_the_schedules_of_its_release(make_runtime: MakeRuntime, hook: str) -> None:
     async def deploy(cron: str) -> list[str | None]:
@@ -180,6 +181,7 @@ async def test_startup_code_sees_the_schedules_of_its_release(make_runtime: Make
     assert [await deploy(cron) for cron in ("0 0 1 1 *", "0 0 2 1 *")] == [["0 0 1 1 *"], ["0 0 2 1 *"]]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("hook", ["client lifespan", "embedded lifespan", "context"])
 async def test_observers_finish_before_the_shutdown_code(make_runtime: MakeRuntime, hook: str) -> None:
     events: list[str] = []

@@ -167,7 +167,7 @@ def export_failures(monkeypatch: pytest.MonkeyPatch, protocol: str, count: int) 
     return sizes
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(("protocol", "count"), [(HTTP, 350), (HTTP, 600), (GRPC, 600)])
 def test_burst_of_failures_fits_one_megabyte_per_request(
     monkeypatch: pytest.MonkeyPatch, protocol: str, count: int

@@ -72,7 +72,7 @@ def startup(monkeypatch: pytest.MonkeyPatch) -> Iterator[Startup]:
     startup.meter_provider.shutdown()
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["lifespan", "context"])
 async def test_embedded_worker_uses_late_providers(tmp_path: Path, startup: Startup, place: str) -> None:
     context = startup.run if place == "context" else None

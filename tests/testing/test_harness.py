@@ -153,6 +153,7 @@ async def find_compiled(url: str) -> set[str]:
     return {str(call.args[0]) for call in init.call_args_list}
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", ["new.db", "application.db", None])
 async def test_later_tests_neither_migrate_nor_compile(tmp_path: Path, name: str | None) -> None:
     query(tmp_path / "application.db", "CREATE TABLE invoices (id INTEGER)")
@@ -185,6 +186,7 @@ async def test_driver_needs_no_iterdump(monkeypatch: pytest.MonkeyPatch) -> None
     await run_test("sqlite://")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("limits", [[], [aj.Rate(100, per=1)]], ids=["unlimited", "rate"])
 async def test_drain_performs_runs_that_handlers_dispatch_on_a_connection(sqlite_url: str, limits: Any) -> None:
     performed: list[int] = []

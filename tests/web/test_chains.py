@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 import actorjobs as aj
 from tests.web.conftest import Order, Shop, order, slow
 
@@ -34,6 +36,7 @@ def read_chain(page: str) -> list[tuple[str, str]]:
     return re.findall(r'href="[^"]*/runs/([^"]+)".*?<span>([a-z ]+)</span></span>', panel, re.DOTALL)
 
 
+@pytest.mark.slow
 async def test_each_link_shows_the_whole_chain_and_the_cause_of_its_block(shop: Shop) -> None:
     alone = await shop.finished_run(1)
     await aj.chain(*(order.step(Order(id=number)) for number in (1, -1, 2, 3))).dispatch()

@@ -42,6 +42,7 @@ async def test_missing_worker_is_one_finding(sqlite_url: str) -> None:
     assert (schedule.endswith("is overdue by 1 d"), rest) == (True, "and 4 more with the same cause")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seconds", [60, 3600])
 async def test_long_pause_is_logged_once_and_is_the_cause_of_its_backlog(
     sqlite_url: str, caplog: pytest.LogCaptureFixture, seconds: int

@@ -58,6 +58,7 @@ async def test_tenant_learns_of_its_own_backlog_in_a_fair_queue(make_runtime: Ma
         assert reasons[-1] == "Tenant 'acme' has most of the runs ahead of it (2 of the 2 counted)."
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("tenants", [["globex", "initech"], [None, None, "globex"]])
 async def test_no_tenant_is_named_without_a_majority(make_runtime: MakeRuntime, tenants: list[str | None]) -> None:
     async with waiting_behind(make_runtime, tenants) as (runtime, run_id):
@@ -73,6 +74,7 @@ async def test_backlog_with_other_limit_keys_is_counted(make_runtime: MakeRuntim
             assert "globex" not in str((await runtime.runs.explain(run_id)).reasons)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("bound", "named"), [(4, "globex"), (3, "acme")])
 async def test_part_of_a_queue_is_not_used_as_a_sample(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, bound: int, named: str

@@ -56,6 +56,7 @@ async def report(store: Store, claim: Claim, activity: str) -> None:
         assert await store.journal.save([(claim.fence, step)]) == [True]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("activity", ["progress", "step"])
 async def test_warns_an_hour_after_the_last_progress(store: Store, clock: VirtualClock, activity: str) -> None:
     [run_id] = await insert_runs(store, envelope())
@@ -86,6 +87,7 @@ async def test_run_that_another_check_names_is_reported_once(store: Store, clock
     assert await find_mentions(store, run_id) == [("lost runs", "error")]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("activity", ["progress", "step"])
 async def test_late_runs_are_a_warning_while_a_full_queue_makes_progress(
     store: Store, clock: VirtualClock, activity: str
@@ -113,6 +115,7 @@ async def test_late_runs_beside_a_free_slot_are_an_error_despite_progress(store:
     assert await check_late_runs(store) == ("error", False)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("command", ["seal", "cancel"])
 async def test_each_command_in_the_advice_ends_the_warning_of_an_abandoned_batch(
     store: Store, clock: VirtualClock, command: str

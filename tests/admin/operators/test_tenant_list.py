@@ -91,6 +91,7 @@ async def list_pauses(runtime: aj.Runtime, job: str | None = None) -> dict[str, 
     return {info.name: [pause.limit for pause in info.handler_pauses] for info in page.tenants if info.handler_pauses}
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", ["acme", "x" * 100])
 async def test_handler_pause_is_listed_until_it_ends(
     make_runtime: MakeRuntime, clock: aj.VirtualClock, name: str

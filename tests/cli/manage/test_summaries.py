@@ -14,6 +14,7 @@ from tests.store.conformance.support import envelope, insert_runs
 from tests.support.actor_status import register_workers
 
 
+@pytest.mark.slow
 def test_error_groups_are_paged(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail() -> None:
         async with aj.Runtime().client() as runtime:

@@ -29,6 +29,7 @@ def app() -> Iterator[Celery]:
     sentry_sdk.get_global_scope().set_client(None)  # This disables the patches, which Sentry cannot remove.
 
 
+@pytest.mark.slow
 async def test_sentry_reports_a_task_that_ran_before_it_started(app: Celery, sqlite_url: str) -> None:
     errors: list[str] = []
 
@@ -84,6 +85,7 @@ async def test_sentry_reports_generated_jobs_and_their_errbacks(shop: Shop, sqli
     assert sorted(shop.log) == expected
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("traceparent", [TRACEPARENT, None])
 async def test_request_has_the_traceparent_of_the_dispatch(
     app: Celery, sqlite_url: str, traceparent: str | None

@@ -79,6 +79,7 @@ def make_runtime(runs_url: str, measured: Measured) -> MakeRuntime:
     return make
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("is_sampled", [True, False])
 async def test_durations_have_the_span_of_a_sampled_attempt_as_their_exemplar(
     make_runtime: MakeRuntime, measured: Measured, is_sampled: bool

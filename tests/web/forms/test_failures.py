@@ -21,7 +21,7 @@ def find_errors(page: httpx.Response, form_id: str) -> dict[str, str]:
     return errors
 
 
-@pytest.mark.slow_variants
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "form_id", "invalid", "corrected"),
     [
@@ -69,6 +69,7 @@ async def test_checkbox_stays_checked(shop: Shop) -> None:
     assert ("everything" in form.values, "everything" in find_form(page, "confirm").values) == (False, True)
 
 
+@pytest.mark.slow
 async def test_form_that_no_longer_applies_gets_an_error_page(shop: Shop) -> None:
     handle = await shop.runtime.dispatch(order, Order(id=1), delay=3600)
     form = find_form(await shop.browser.get(f"/ops/jobs/runs/{handle.id}"), "do-reschedule")
@@ -85,12 +86,14 @@ async def test_failed_form_opens_no_page_outside_the_scope(shop: Shop, back: str
     assert "<title>Invalid request" in page.text
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("path", ["/audit", "/jobs"])
 async def test_trailing_slash_is_removed(shop: Shop, path: str) -> None:
     response = await shop.browser.get(f"/ops/jobs{path}/", follow_redirects=True)
     assert (response.status_code, response.url.path) == (200, f"/ops/jobs{path}")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("path", "status"), [("/missing", 404), ("/queues/orders/scale", 405)])
 async def test_unknown_path_gets_a_page(shop: Shop, path: str, status: int) -> None:
     assert "has no page at this address" in await shop.text(path, status)

@@ -81,6 +81,7 @@ TYPES: list[tuple[Any, st.SearchStrategy[Any]]] = [
 ]
 
 
+@pytest.mark.slow
 @settings(derandomize=True, database=None, deadline=None, max_examples=30)
 @given(st.lists(st.sampled_from(TYPES), min_size=1, max_size=5), st.data())
 def test_form_changes_only_the_edited_field(

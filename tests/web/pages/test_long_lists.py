@@ -26,6 +26,7 @@ async def collect(ctx: aj.DurableContext) -> None:
     await ctx.gather(*(ctx.wait_for(f"vote-{number}", bool) for number in range(12)))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("user", "total"), [("ann", 4), ("cat", 3)])
 async def test_error_groups_are_paged(shop: Shop, monkeypatch: pytest.MonkeyPatch, user: str, total: int) -> None:
     monkeypatch.setattr("actorjobs._store.admin.error_groups.MAX_GROUPS", 2)
@@ -55,6 +56,7 @@ async def test_every_busy_slot_is_counted(client: aj.Runtime, monkeypatch: pytes
     assert "5 of 8" in await read_text(client, "/workers")
 
 
+@pytest.mark.slow
 async def test_run_page_links_to_all_steps_and_forms(runs_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("actorjobs.web._pages.runs.MAX_SHOWN_RECORDS", 2)
     async with aj.Runtime(store=runs_url, jobs=[collect], grace=0) as runtime:
@@ -81,6 +83,7 @@ async def test_filter_menu_says_how_to_choose_other_values(client: aj.Runtime, t
     assert ("search for tenant:NAME" in await read_text(client, "/runs")) == (tenants > 12)
 
 
+@pytest.mark.slow
 async def test_doctor_does_not_count_a_stopping_worker(client: aj.Runtime) -> None:
     await register_workers(client.store, leaving=WorkerMetadata(queues={"mail": 2}))
     await insert_runs(client.store, envelope(queue="mail"))
@@ -90,6 +93,7 @@ async def test_doctor_does_not_count_a_stopping_worker(client: aj.Runtime) -> No
     assert any(message in finding.message for finding in await client.diagnose())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("failures", "rest"), [(15, []), (30, ["10"])])
 async def test_operation_links_its_stored_failures(shop: Shop, failures: int, rest: list[str]) -> None:
     operations = shop.runtime.store.operations

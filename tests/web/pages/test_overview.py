@@ -62,6 +62,7 @@ async def test_stopped_worker_is_one_issue(tmp_path: Path, has_survivor: bool) -
         assert list_issues(await render(runtime)) == ["No worker is consuming queue orders", "Queue slow is paused"]
 
 
+@pytest.mark.slow
 async def test_ended_schedule_is_listed_but_is_not_an_issue(tmp_path: Path) -> None:
     async with aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", jobs=[slow]).client() as runtime:
         await runtime.schedules.put(aj.Schedule("sale", job=slow, every=60, end_at=datetime(2020, 1, 1, tzinfo=UTC)))
@@ -177,6 +178,7 @@ async def test_retry_button_has_the_retry_icon(shop: Shop) -> None:
     assert re.findall(r'#i-(\w+)"[^#]*Retry 1 run', await shop.text("/")) == ["retrying"]
 
 
+@pytest.mark.slow
 async def test_retrying_runs_are_not_a_cause_of_dead_letters(sqlite_url: str) -> None:
     @aj.job("shop:sync", retry=aj.Retry(backoff=aj.Fixed(3600)))
     async def sync() -> None:

@@ -17,6 +17,7 @@ from tests.support.waiting import becomes
 from tests.web.conftest import Order, Shop, approve, make_browser, order
 
 
+@pytest.mark.slow
 async def test_replayed_dead_letter_is_marked_and_not_counted(shop: Shop) -> None:
     replayed = await shop.finished_run(-1, tenant="acme")
     await shop.finished_run(-2, tenant="globex")
@@ -32,6 +33,7 @@ async def test_replayed_dead_letter_is_marked_and_not_counted(shop: Shop) -> Non
     assert "No failing runs" in await shop.text("/errors")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("user", ["ann", "cat"])
 async def test_dead_letter_without_an_error_group_is_on_the_errors_page(shop: Shop, user: str) -> None:
     await shop.finished_run(-1, tenant="acme")
@@ -52,6 +54,7 @@ async def test_error_group_stays_live_after_its_runs_have_recovered(shop: Shop) 
     assert "hx-get" in page
 
 
+@pytest.mark.slow
 async def test_run_that_failed_once_and_succeeded_shows_the_traceback(sqlite_url: str, clock: aj.VirtualClock) -> None:
     @aj.job("flaky")
     async def flaky(ctx: aj.JobContext) -> None:
@@ -66,6 +69,7 @@ async def test_run_that_failed_once_and_succeeded_shows_the_traceback(sqlite_url
     assert "Traceback (most recent call last)" in page.text
 
 
+@pytest.mark.slow
 async def test_button_replaces_the_command_that_sends_a_message(shop: Shop) -> None:
     run = await approve.dispatch()
 

@@ -47,6 +47,7 @@ async def site(runs_url: str) -> AsyncGenerator[Shop]:
         yield Shop(runtime, make_browser(app))
 
 
+@pytest.mark.slow
 async def test_overview_with_slow_queries_never_passes_an_old_result_for_a_current_one(
     site: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -70,6 +71,7 @@ async def test_overview_with_slow_queries_never_passes_an_old_result_for_a_curre
     assert list_issues(await site.text("/")) == ["1 run of truth:refund failed"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("outcomes", "issues"), [([True] * 3, ["Failing job"]), ([True] * 3 + [False], []), ([True], [])]
 )
@@ -83,6 +85,7 @@ async def test_job_whose_attempts_all_fail_is_an_issue(site: Shop, outcomes: lis
     assert list_issues(await site.text("/")) == issues
 
 
+@pytest.mark.slow
 async def test_outage_right_after_a_success_is_an_issue(site: Shop) -> None:
     await (await sync.dispatch(False)).result(60)
     await asyncio.sleep(0.01)  # Some clocks are coarse.
@@ -95,6 +98,7 @@ async def test_outage_right_after_a_success_is_an_issue(site: Shop) -> None:
     assert list_issues(await site.text("/")) == ["Failing job"]
 
 
+@pytest.mark.slow
 async def test_form_says_that_its_dispatch_was_a_duplicate(site: Shop) -> None:
     await site.runtime.queues.pause("default")
     pages: list[str] = []
@@ -120,6 +124,7 @@ async def test_selection_counts_the_states_of_an_alias(site: Shop) -> None:
         assert f"or all {count} matching" in await site.text("/runs", q=f"state:{state}")
 
 
+@pytest.mark.slow
 async def test_batch_offers_to_retry_what_its_confirmation_lists(site: Shop) -> None:
     async with site.runtime.batch("outer") as outer:
         for part in range(2):

@@ -65,6 +65,7 @@ async def test_errors_require_the_payloads_permission(client: aj.Runtime, path: 
     assert "mail is unavailable" in text
 
 
+@pytest.mark.slow
 async def test_only_workers_that_claim_runs_are_active(client: aj.Runtime, clock: aj.VirtualClock) -> None:
     await register_workers(client.store, silent=HEALTHY)
     await clock.advance(20)
@@ -105,6 +106,7 @@ async def test_actor_error_has_a_time_and_ends_with_the_recovery(client: aj.Runt
     assert "Last error" not in text
 
 
+@pytest.mark.slow
 async def test_new_worker_is_shown_as_soon_as_the_change_is_signaled(
     client: aj.Runtime, monkeypatch: pytest.MonkeyPatch
 ) -> None:

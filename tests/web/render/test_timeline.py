@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import httpx
+import pytest
 from pydantic import BaseModel
 
 import actorjobs as aj
@@ -31,6 +32,7 @@ async def fulfill(part: Part, ctx: aj.DurableContext) -> None:
     await ctx.step("parcel", book_parcel)
 
 
+@pytest.mark.slow
 async def test_timeline_shows_the_step_that_failed(tmp_path: Path) -> None:
     runtime = aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", jobs=[fulfill], grace=0)
     site = httpx.ASGITransport(Dashboard(runtime, authorize=local_user))
