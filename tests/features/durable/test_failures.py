@@ -211,7 +211,7 @@ async def test_rejected_dispatch_is_recorded_and_not_retried(sqlite_url: str) ->
 
 
 class Card(BaseModel):
-    pin: str = Field("pin-4711", repr=False)
+    pin: str = Field("pin-sesame", repr=False)
 
 
 @pytest.mark.slow
@@ -223,7 +223,7 @@ async def test_errors_do_not_show_the_secrets_of_steps(sqlite_url: str, where: s
 
     finished = await run_to_completion(sqlite_url, handler)
     assert all(error.message.endswith("wrong ••••••") for error in finished.run.errors)
-    assert "4711" not in repr([finished.run.errors, [step.error for step in finished.steps.values()]])
+    assert "sesame" not in repr([finished.run.errors, [step.error for step in finished.steps.values()]])
     assert len(finished.run.errors) == 3
 
 

@@ -95,13 +95,13 @@ async def test_request_has_the_producers_reprs(app: Celery, shop: Shop, sqlite_u
     runtime = aj.Runtime(jobs=[charge_job, start], store=sqlite_url)
     async with runtime, CeleryBridge(runtime, queues=[shop.queue], app=app):
         if path == "message":
-            charge.apply_async((7,), {"card": "1234"}, **reprs)
+            charge.apply_async((7,), {"card": "visa"}, **reprs)
         elif path == "link":
-            app.send_task("shop.start", ("1234",), link=charge.si(7, card="1234").set(**reprs))
+            app.send_task("shop.start", ("visa",), link=charge.si(7, card="visa").set(**reprs))
         elif path == "dispatch":
-            await charge_job.options(meta={"celery": reprs}).dispatch(7, card="1234")
+            await charge_job.options(meta={"celery": reprs}).dispatch(7, card="visa")
         else:
-            await start.options(meta={"celery": reprs}).dispatch("1234")
+            await start.options(meta={"celery": reprs}).dispatch("visa")
         await until(lambda: len(seen) == 4)
-        assert not [run for run in await runtime.runs.list() if "1234" in str(run.meta)]
+        assert not [run for run in await runtime.runs.list() if "visa" in str(run.meta)]
     assert seen == [("(order)", ""), ("(order)", ""), ("(8,)", ""), ("(retried)", "")]
