@@ -16,6 +16,7 @@ from tests.conftest import SWITCHES
 
 DIRECTORY = Path(__file__).with_name("images")
 SHOP = Path(__file__).with_name("teashop.py")
+MAX_LOADS = 50
 
 
 def main() -> None:
@@ -40,12 +41,13 @@ def main() -> None:
 
 
 def capture(page: Page, name: str, url: str) -> None:
-    page.goto(url)
-    page.wait_for_timeout(300)
-    while page.locator("#as-of").count():  # On a busy machine, the page says that its data is delayed.
-        page.reload()
+    for _ in range(MAX_LOADS):
+        page.goto(url)
         page.wait_for_timeout(300)
-    page.screenshot(path=DIRECTORY / f"{name}.png")
+        if not page.locator("#as-of").count():  # On a busy machine, the page says that its data is delayed.
+            page.screenshot(path=DIRECTORY / f"{name}.png")
+            return
+    raise TimeoutError(f"{url} still shows delayed data. Try again on an idle machine.")
 
 
 if __name__ == "__main__":
